@@ -5,6 +5,8 @@ CANCEL = "cancel"
 IS_CANCELLATION_SQL = f"startswith(claim, '{CANCEL}')"
 # Null if the cancellation applies to every group.
 CANCELLED_GROUP_SQL = f"nullif(substring(claim, {len(CANCEL) + 2}), '')"
+# `cancel_claim` of the column `group`.
+CANCEL_CLAIM_SQL = f"concat_ws(':', '{CANCEL}', `group`)"
 
 
 def cancel_claim(group: str | None) -> str:

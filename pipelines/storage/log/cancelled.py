@@ -14,19 +14,22 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.engine.spark_internals.jvm import per_application
 from commitlake.pipelines.storage.encodings.cancel_claims import (
     CANCEL,
+    CANCEL_CLAIM_SQL,
     CANCELLED_GROUP_SQL,
     IS_CANCELLATION_SQL,
 )
 from commitlake.pipelines.storage.log.backlog import FEW_COPIES, Backlog, Selection, commit_copies
-from commitlake.pipelines.storage.log.claims import Span, claims_of
+from commitlake.pipelines.storage.log.claims import SETTLE, Span, claims_of, unclaimed
 from commitlake.pipelines.storage.log.copies import copies_of, plan_copies
 from commitlake.pipelines.storage.rocketmq.flags import BORN_HOST_IPV6, STORE_HOST_IPV6
 from commitlake.pipelines.storage.rocketmq.names import CANCELLATION_TOPIC
+from commitlake.pipelines.storage.rocketmq.redaction import has_content
+from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets, read_unverified_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.progress import followed_rows, undispatched
-from commitlake.pipelines.storage.store.row_filter import RowFilter, starts_with
+from commitlake.pipelines.storage.store.row_filter import RowFilter, between, starts_with
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.answer import limit_plus_one
 from commitlake.schemas import CLAIMS, COMMITLOG
@@ -118,3 +121,60 @@ def commit_cancellations(context: JobContext, select: Callable[[Snapshot], DataF
         return Plan(planned.writes, _Appended(records=planned.rows_by_purpose.get(CANCEL, 0), more=more))
 
     return commit_copies(context, plan, ("records",))["records"]
+
+
+def cancel_messages(context: JobContext, targets: DataFrame) -> int | None:
+    """Append the cancellations that the log lacks. Return the log end offset after them, or None if none was needed.
+
+    Safe to run concurrently with any other job, because each plan compares the targets with the log again.
+
+    Args:
+        targets: Any number of rows, which are read several times. `source_offset` is a record of the message that has
+            content, and `origin_offset` is that record's origin. `group` is null for every group. `is_parked` says
+            that the record waits for its due time and that no group needs it any more, so it is settled too.
+    """
+    extremes = F.min("origin_offset"), F.min("source_offset"), F.max("source_offset"), F.bool_or("is_parked")
+    [(first_origin, first_source, last_source, has_parked)] = targets.agg(*extremes).collect()
+    if first_origin is None:
+        return None
+    spans = [(first_origin, last_source)]
+
+    def select(snapshot: Snapshot) -> DataFrame:
+        wanted = targets
+        if read_log_offsets(snapshot).min_offset > first_source:
+            wanted = _with_retained_sources(snapshot, targets, spans[0])
+        records = _missing_cancellations(snapshot, wanted, spans)
+        if not has_parked:
+            return records
+        # In this order, a crash never leaves a message settled but not cancelled.
+        settling = targets.where("is_parked").selectExpr(
+            "source_offset", "origin_offset AS `order`", f"{INT_MAX} AS rank", f"'{SETTLE}' AS claim"
+        )
+        return records.unionByName(unclaimed(snapshot, settling.distinct(), spans))
+
+    if not commit_cancellations(context, select):
+        return None
+    return read_log_offsets(context.store.snapshot()).next_offset
+
+
+def _with_retained_sources(snapshot: Snapshot, targets: DataFrame, origins: Span) -> DataFrame:
+    """Replace the sources that retention has deleted since they were chosen. It re-appends pending messages first."""
+    is_retained = F.col("source_offset") >= read_log_offsets(snapshot).min_offset
+    later = snapshot.read(COMMITLOG, between("origin_offset", *origins)).where(has_content())
+    sources = later.select("origin_offset", F.col("physical_offset").alias("source_offset"))
+    moved = targets.where(~is_retained).drop("source_offset").join(sources.hint("merge"), "origin_offset")
+    return targets.unionByName(moved).where(is_retained)
+
+
+def _missing_cancellations(snapshot: Snapshot, targets: DataFrame, origins: Sequence[Span]) -> DataFrame:
+    """Return `source_offset`, `claim`, `order` and `rank` per message and group that no cancellation covers yet."""
+    claims = F.sort_array(F.collect_set(F.expr(CANCEL_CLAIM_SQL)))
+    records = (
+        targets.groupBy(F.col("origin_offset").alias("order"))
+        .agg(F.min("source_offset").alias("source_offset"), claims.alias("claims"))
+        .select("source_offset", "order", F.posexplode("claims").alias("rank", "claim"))
+    )
+    if (stored := read_cancellations(snapshot, origins)) is None:
+        return records
+    covers = F.expr(f"`order` = origin_offset AND (`group` IS NULL OR claim = {CANCEL_CLAIM_SQL})")
+    return records.join(stored.hint("merge"), covers, "left_anti")
