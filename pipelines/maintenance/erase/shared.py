@@ -314,6 +314,7 @@ def _log_columns(message: Column) -> list[Column]:
         "sys_flag": message["sys_flag"].bitwiseAND(~(COMPRESSED | COMPRESSION_BITS | NEEDS_UNWRAPPING)),
         "flag": F.lit(0),
         "born_host": F.lit("0.0.0.0:0"),
+        **dict.fromkeys(("first_due_ms", "redriven_ms"), F.lit(None).cast("long")),
     }
     return [changed.get(name, message[name]).alias(name) for name in COMMITLOG.names]
 

@@ -43,7 +43,7 @@ GOES_ON = Invariant("goes_on", "queue offsets are contiguous across segments", "
 INVARIANTS = (WHOLE, IN_SEGMENT, LENGTH, CRC, FITS, HOSTS, FOLLOWS, ROLLS, CLOCK, APPENDS, NO_GAP, GOES_ON)
 
 # Nullable columns: an ordinary message has no due time or lineage.
-OPTIONAL = ("due_ms", "source_offset", "origin_offset", "purpose", "claim", "first_due_ms")
+OPTIONAL = ("due_ms", "source_offset", "origin_offset", "purpose", "claim", "first_due_ms", "redriven_ms")
 # Up to this many queues, the entries preceding the scope are selected by a predicate. Beyond it, only a join is used.
 QUEUES_NAMED = 200
 
