@@ -12,7 +12,7 @@ from commitlake.pipelines.storage.rocketmq.redaction import HAS_CONTENT_SQL
 from commitlake.pipelines.storage.rocketmq.times import timestamp_sql
 from commitlake.pipelines.storage.views.view import View
 from commitlake.pipelines.storage.views.waiting import property_sql
-from commitlake.schemas import COMMITLOG
+from commitlake.schemas.commitlog import MESSAGE_COLUMNS
 
 # The outcome, in `failures`, of a message that is too large to append again. The source row is the dead letter.
 OVERSIZED = "oversized"
@@ -155,8 +155,8 @@ dead AS (
     WHERE startswith(topic, '{DEAD_LETTER_PREFIX}')
     UNION ALL
     SELECT /*+ BROADCAST(failure) */
-           {", ".join(OVERSIZED_COLUMNS.get(name, name) for name in COMMITLOG.names)},
-           message.* EXCEPT ({", ".join(COMMITLOG.names)}), error, true
+           {", ".join(OVERSIZED_COLUMNS.get(name, name) for name in MESSAGE_COLUMNS)},
+           message.* EXCEPT ({", ".join(MESSAGE_COLUMNS)}), error, true
     FROM {{messages}} AS message
     JOIN failure ON failed_offset = physical_offset AND failed_ms >= store_timestamp AND outcome = '{OVERSIZED}'
     WHERE segment <= (SELECT max(failed_offset) FROM failure WHERE outcome = '{OVERSIZED}')
