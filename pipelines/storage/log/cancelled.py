@@ -21,7 +21,7 @@ from commitlake.pipelines.storage.encodings.cancel_claims import (
 from commitlake.pipelines.storage.log.backlog import FEW_COPIES, Backlog, Selection, commit_copies
 from commitlake.pipelines.storage.log.claims import SETTLE, Span, claims_of, unclaimed
 from commitlake.pipelines.storage.log.copies import copies_of, plan_copies
-from commitlake.pipelines.storage.rocketmq.flags import BORN_HOST_IPV6, STORE_HOST_IPV6
+from commitlake.pipelines.storage.rocketmq.flags import STORE_HOST_IPV6
 from commitlake.pipelines.storage.rocketmq.names import CANCELLATION_TOPIC
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
@@ -74,7 +74,8 @@ def _overrides() -> dict[str, Column]:
         "topic": F.lit(CANCELLATION_TOPIC),
         "queue_id": F.lit(0),
         "flag": F.lit(0),
-        "sys_flag": F.col("sys_flag").bitwiseAND(BORN_HOST_IPV6 | STORE_HOST_IPV6),
+        "sys_flag": F.col("sys_flag").bitwiseAND(STORE_HOST_IPV6),
+        "born_host": F.lit("0.0.0.0:0"),  # erasure leaves these records alone
         "reconsume_times": F.lit(0),
         "properties": F.lit(""),
         "body": F.lit(b""),
