@@ -38,6 +38,7 @@ EXPLANATIONS: Mapping[str, str] = {
     State.STORED: "The message is in the log, and no consumer group in this store reads its topic.",
     State.WAITING: "The message is in its topic, and a consumer group has not reached it yet.",
     State.FILTERED: "A consumer group subscribes to this topic with a filter that does not select this message.",
+    State.SKIPPED: "A consumer group went past this message without calling its listener.",
     MARKER: "This record is not a message. It cancels a scheduled message or ends a transaction.",
     NOT_SUBSCRIBED: "The group has neither a subscription nor an offset for this message's topic.",
     State.CONSUMED: "A consumer group has read past this message, and has no retry of it pending.",
@@ -56,7 +57,7 @@ _GROUPLESS = (
 # The other states, by how much attention they need, each with the preposition that introduces its groups.
 _BY_ATTENTION: Mapping[str, str] = {
     State.DEAD_LETTERED: "in", State.RETRYING: "in", State.DROPPED: "in", State.REDRIVEN: "for", State.WAITING: "for",
-    State.UNKNOWN: "for", State.CONSUMED: "by", State.EXPIRED: "for", State.FILTERED: "by",
+    State.UNKNOWN: "for", State.SKIPPED: "by", State.CONSUMED: "by", State.EXPIRED: "for", State.FILTERED: "by",
 }  # fmt: skip
 _AWAITED = (State.SCHEDULED, State.WAITING, State.RETRYING, State.REDRIVEN)
 _WITH_SQL92 = replace(MESSAGE_STATES, text=message_states_sql("rejected_by"))
@@ -71,7 +72,7 @@ def read_states(snapshot: Snapshot, topics: Collection[str] | None) -> DataFrame
 def _with_rejections(snapshot: Snapshot, log: DataFrame, topics: Collection[str] | None) -> DataFrame:
     """Apply the SQL92 filters to log rows. Class filters are user code, which a search never runs."""
     rejections = (
-        F.when(~Selection(each).of_row(), F.lit(f"{each.group} {each.topic}"))
+        F.when(~Selection(each).of_row(), F.lit(each.expression))
         for each in read_subscriptions(snapshot)
         if each.expression_type == SQL92 and (topics is None or each.topic in topics)
     )

@@ -15,7 +15,7 @@ from commitlake.pipelines.engine.spark_internals.sessions import moved
 from commitlake.pipelines.storage.rocketmq.names import TIMER_TOPIC
 from commitlake.pipelines.storage.views.histories import FIRST_RECORDS
 from commitlake.pipelines.storage.views.read import ViewReader
-from commitlake.pipelines.storage.views.states import MESSAGE_STATES, message_states_sql
+from commitlake.pipelines.storage.views.states import MESSAGE_STATES, STATE_FACTS, message_states_sql
 from commitlake.schemas import COMMITLOG
 
 # A log of up to this many rows is read whole, which saves planning the first query.
@@ -35,22 +35,27 @@ def _is_large(reader: ViewReader) -> bool:
     return rows is None or rows > MAX_WHOLE_ROWS
 
 
-def covered_states(spark: SparkSession, reader: ViewReader, condition: Column | None) -> DataFrame:
+def covered_states(
+    spark: SparkSession, reader: ViewReader, condition: Column | None, *, with_facts: bool = False
+) -> DataFrame:
     """Return rows of `message_states` that include all that satisfy a condition on the columns of FIRST_RECORDS.
 
-    With a condition, it runs up to two queries in `spark`.
+    With a condition, it runs up to two queries in `spark`. `with_facts` adds the columns of STATE_FACTS.
     """
+    view = STATE_FACTS if with_facts else MESSAGE_STATES
     if condition is None:
-        return reader.frame(MESSAGE_STATES.name)
+        return reader.evaluate(view)
     offset = F.col("physical_offset")
     selected = moved(reader.evaluate(FIRST_RECORDS), spark).where(condition)
     [(first, last)] = selected.agg(F.min(offset), F.max(offset)).collect()
     if first is None:
-        return reader.frame(MESSAGE_STATES.name).limit(0)
+        return reader.evaluate(view).limit(0)
     # A cancellation can precede its timer in the log, but has the same due time.
     timers = moved(reader.frame(COMMITLOG.name), spark).where(
         (F.col("topic") == TIMER_TOPIC) & (offset >= first)
     )
     [(first_due_ms,)] = timers.agg(F.min("due_ms")).collect()
-    text = message_states_sql(in_slots="false" if first_due_ms is None else f"due_ms >= {first_due_ms}L")
-    return reader.evaluate(replace(MESSAGE_STATES, text=text)).where(offset.between(first, last))
+    text = message_states_sql(
+        in_slots="false" if first_due_ms is None else f"due_ms >= {first_due_ms}L", with_facts=with_facts
+    )
+    return reader.evaluate(replace(view, text=text)).where(offset.between(first, last))

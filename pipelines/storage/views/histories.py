@@ -14,6 +14,7 @@ from commitlake.pipelines.storage.rocketmq.imported import (
     ImportWatermark,
 )
 from commitlake.pipelines.storage.rocketmq.names import (
+    CANCELLATION_TOPIC,
     DEAD_LETTER_PREFIX,
     HALF_TOPIC,
     HOLDING_TOPICS,
@@ -39,10 +40,9 @@ CANCELS = "TIMER_DEL_UNIQKEY"
 
 # Delta treats IN as the range from its lowest to its highest value, which would include most topics.
 _IS_HELD = "(" + " OR ".join(f"topic = '{topic}'" for topic in HOLDING_TOPICS) + ")"
-_IS_MESSAGE = f"topic <> '{OP_TOPIC}' AND (topic <> '{TIMER_TOPIC}' OR {property_sql(CANCELS)} IS NULL)"
+_IS_MESSAGE = f"""topic <> '{OP_TOPIC}' AND topic <> '{CANCELLATION_TOPIC}'
+    AND (topic <> '{TIMER_TOPIC}' OR {property_sql(CANCELS)} IS NULL)"""
 _TARGET = f"coalesce(IF({_IS_HELD}, {property_sql('REAL_TOPIC')}, NULL), topic)"
-_LABELS = f"""named_struct('unique_key', {property_sql("UNIQ_KEY")}, 'keys', {property_sql("KEYS")},
-        'tags', {property_sql("TAGS")})"""
 
 # The fields of an event, which is a log record or a row of `failures`, with their values in a log record.
 _EVENT = {
@@ -190,7 +190,7 @@ _LINKED_END = f"""(
 
 
 def histories_sql(rejected_by: str) -> str:
-    """Build a query with a row per message: `physical_offset`, `topic`, `store_timestamp`, `labels`, `origin` and `events`.
+    """Build a query with a row per message: columns of its first record, `origin`, `events` and `marks`.
 
     `origin` is below `physical_offset` if the original has been deleted. The events are in log order. Besides the fields
     of _EVENT, each has the group that it belongs to (`owner`), or else the groups that read its topic (`readers`).
@@ -205,16 +205,22 @@ def histories_sql(rejected_by: str) -> str:
     return f"""
 WITH {_sources_sql(event)},
 later AS (
-    SELECT origin_offset, collect_list(event) AS later_events
+    SELECT origin_offset, collect_list(event) AS later_events, collect_list(mark) AS marks
     FROM (
-        SELECT origin_offset, event FROM record WHERE origin_offset IS NOT NULL
-        UNION ALL SELECT origin_offset, {_struct(_FAILURE)} FROM {{failures}} AS failure
+        SELECT origin_offset, IF(topic = '{CANCELLATION_TOPIC}', NULL, event) AS event,
+               IF(topic = '{CANCELLATION_TOPIC}',
+                  struct(claim AS name, source_offset, 0L AS generation, purpose AS reason), NULL) AS mark
+        FROM record WHERE origin_offset IS NOT NULL
+        UNION ALL SELECT origin_offset, {_struct(_FAILURE)}, NULL FROM {{failures}} AS failure
+        UNION ALL SELECT origin_offset, NULL, struct(concat('skip:', `group`) AS name, source_offset, generation, reason)
+        FROM {{skips}} AS skip
     ) AS later_event
     GROUP BY origin_offset
 )
-SELECT first_offset AS physical_offset, home AS topic, first_ms AS store_timestamp, labels, min(root) AS origin,
+SELECT first_offset AS physical_offset, home AS topic, first_ms AS store_timestamp, first_properties AS properties,
+       min(root) AS origin, flatten(collect_set(marks)) AS marks,
        sort_array(collect_list(struct(
-           {", ".join(name for name in event if name != "properties")}, owner, target, retried_topic, levels, checks,
+           {", ".join(name for name in event if name != "properties")}, root, owner, target, retried_topic, levels, checks,
            IF(owner IS NULL AND kind <> 'marker' AND NOT (is_finished AND kind = 'queued'), readers, NULL) AS readers)))
            AS events
 FROM (
@@ -226,7 +232,8 @@ FROM (
                IF(topic = '{SCHEDULE_TOPIC}', {property_sql("TIMING-LIST")}, NULL) AS levels,
                IF(topic = '{HALF_TOPIC}', try_cast({property_sql("TRANSACTION_CHECK_TIMES")} AS INT), NULL) AS checks
         FROM (
-            SELECT physical_offset AS first_offset, topic AS home, store_timestamp AS first_ms, {_LABELS} AS labels, root,
+            SELECT physical_offset AS first_offset, topic AS home, store_timestamp AS first_ms, 
+                   properties AS first_properties, root, marks,
                    inline(concat(array(event), coalesce(later_events, array())))
             FROM (
                 SELECT /*+ MERGE(later) */ * FROM original LEFT JOIN later ON origin_offset = physical_offset
@@ -249,4 +256,4 @@ LEFT JOIN (
     WHERE deleted_group IS NULL
     GROUP BY topic
 ) AS reading ON read_topic = target
-GROUP BY first_offset, home, first_ms, labels"""
+GROUP BY first_offset, home, first_ms, first_properties"""

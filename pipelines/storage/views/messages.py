@@ -8,7 +8,7 @@ from commitlake.pipelines.storage.rocketmq.message_ids import message_id_sql
 from commitlake.pipelines.storage.rocketmq.redaction import HAS_CONTENT_SQL
 from commitlake.pipelines.storage.rocketmq.times import timestamp_sql
 from commitlake.pipelines.storage.views.view import View
-from commitlake.schemas import COMMITLOG
+from commitlake.schemas.commitlog import MESSAGE_COLUMNS
 
 BODY_TEXT_SQL = f"IF(sys_flag & {COMPRESSED} = 0, try_validate_utf8(CAST(body AS STRING)), NULL)"
 # 0x01 ends a name and 0x02 a value. Pairs with an empty name or value are dropped, and the last of duplicate names wins
@@ -49,7 +49,7 @@ def properties_sql(text: str) -> str:
 
 def _log_columns(replaced: Mapping[str, str]) -> str:
     return ",\n    ".join(
-        f"{replaced[name]} AS {name}" if name in replaced else name for name in COMMITLOG.columns.names
+        f"{replaced[name]} AS {name}" if name in replaced else name for name in MESSAGE_COLUMNS
     )
 
 

@@ -6,8 +6,10 @@ from dataclasses import dataclass, field
 import pytest
 
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
+from commitlake.pipelines.storage.rocketmq.names import CANCELLATION_TOPIC
 from commitlake.pipelines.storage.rocketmq.redaction import ERASED_MARK, EXPIRED_MARK
 from commitlake.pipelines.storage.views.read import ViewReader
+from commitlake.pipelines.storage.views.states import STATE_FACTS
 from tests.harness import DISCARDED, HALF, OP, SCHEDULE, START_MS, WHEEL, raw
 
 pytestmark = pytest.mark.slow
@@ -25,6 +27,9 @@ OF_GROUP = {"RETRY_TOPIC": "T#", "reconsume_times": 1, "claim": "group"}
 BACKOFF = DELAYED | OF_GROUP | {"REAL_TOPIC": "%RETRY%g#"}
 RETRY = OF_GROUP | {"topic": "%RETRY%g#", "claim": "settle"}
 DEAD = OF_GROUP | {"topic": "%DLQ%g#", "reconsume_times": 2}
+FOR_ALL = {"topic": CANCELLATION_TOPIC, "UNIQ_KEY": "", "purpose": "cancel", "claim": "cancel"}
+FOR_GROUP, FOR_OTHER = FOR_ALL | {"claim": "cancel:g#"}, FOR_ALL | {"claim": "cancel:other"}
+UNPARKED = FOR_ALL | {"claim": "settle"}
 REDRIVEN = {"purpose": "redrive", "queue_offset": 1, "reconsume_times": 0}
 ERASED, EXPIRED = ({"sys_flag": mark, "UNIQ_KEY": ""} for mark in (ERASED_MARK, EXPIRED_MARK))
 ARCHIVED = UNLINKED | {"append_id": "archive 0A 1 0 0 broker-a"}
@@ -82,6 +87,20 @@ def paused(tries: int) -> dict:
     return {"topic": "T#", "queue_id": 0, "queue_offset": 0, "tries": tries, "due_ms": DUE_MS}
 
 
+def skip(reason: str, at: int = 0, generation: int = 0) -> dict:
+    return {"source_offset": at, "origin_offset": 0, "generation": generation, "reason": reason}
+
+
+def changes(*steps: tuple[str, int, int], topic: str = "T#", **columns) -> list[dict]:
+    """Return a queue's history, given each row's `cause`, `read_to` and `next_offset`. The last has generation -1."""
+    return [
+        {"topic": topic, "queue_id": 0, "sequence": at, "generation": at - len(steps), **columns}
+        | {"cause": cause, "read_from": steps[at - 1][2] if at else 0, "read_to": end, "next_offset": start}
+        for at, (cause, end, start) in enumerate(steps)
+    ]
+
+
+ONLY_A = {"expression_type": "TAG", "expression": "a"}
 CASES = {
     "no group": case([{}], "stored", read=None, group=None),
     "scheduled without a group": case([TIMED], "scheduled", 0, DUE_MS, read=None, group=None),
@@ -138,6 +157,42 @@ CASES = {
     "dead letter of an expired message": case([EXPIRED, DEAD], "dead_lettered", 2),
     "rolled by retention": case([TIMED | DELETED, TIMED | DELETED], "scheduled", 0, DUE_MS),
     "original deleted": case([RETRY | DELETED, DEAD | DELETED], "dead_lettered", 2),
+    "cancelled unread": case([{}, FOR_GROUP], "cancelled", read=0),
+    "cancelled in another group": case([{}, FOR_OTHER], "waiting", read=0),
+    "cancelled without a group": case([{}, FOR_ALL], "cancelled", read=None, group=None),
+    "cancelled during its call": case([{}, FOR_ALL], "consumed", 1),
+    "cancelled and passed": case([{}, FOR_ALL], "cancelled", skips=skip("cancelled")),
+    "cancelled delay": case([DELAYED, UNPARKED, FOR_ALL], "cancelled"),
+    "cancelled delay in one group": case([DELAYED, FOR_GROUP], "cancelled"),
+    "cancelled transaction": case([PREPARED, FOR_ALL], "cancelled"),
+    "cancelled backoff": case([{}, BACKOFF, UNPARKED, FOR_GROUP], "cancelled", 1),
+    "cancelled before its retry": case([{}, FOR_ALL, BACKOFF, RETRY], "cancelled", 1),
+    "cancelled hold": case([{}, FOR_ALL], "cancelled", 2, read=0, in_flight=paused(-2)),
+    "cancelled dead letter": case([{}, DEAD, FOR_GROUP], "cancelled", 2),
+    "cancelled redrive": case([{}, DEAD, REDRIVEN, FOR_GROUP], "cancelled"),
+    "cancelled after its drop": case([{}, FOR_GROUP], "cancelled", 1, failures=failure("dropped")),
+    "cancelled without its original": case([FOR_ALL | DELETED, RETRY | DELETED], "cancelled", 1),
+    "only a cancellation": Case([FOR_ALL | DELETED], []),
+    "imported cancellation record": Case(imported(FOR_ALL), []),
+    "imported, cancelled here": case([*imported(TIMED, {}), FOR_ALL | {"origin_offset": 1}], "cancelled", read=0),
+    "too old": case([{}], "skipped", skips=skip("too_old")),
+    "replaced ahead of the offset": case([{}], "skipped", read=0, skips=skip("replaced")),
+    "skipped by another group": case([{}], "consumed", 1, skips=skip("too_old") | {"group": "other"}),
+    "skipped, then cancelled": case([{}, FOR_ALL], "skipped", skips=skip("too_old")),
+    "skipped, then redriven": case([{}, RETRY | REDRIVEN], "consumed", 1, retries_read=2, skips=skip("too_old")),
+    "retry too old": case([{}, BACKOFF, RETRY], "skipped", 1, retries_read=1, skips=skip("too_old", 2)),
+    "late start": case([{}], "skipped", offset_history=changes(("start", 0, 1))),
+    "read after a late start": case([{"queue_offset": 1}], "consumed", 1, read=2, offset_history=changes(("start", 0, 1))),
+    "reset forward": case([{}], "skipped", offset_history=changes(("reset", 0, 1))),
+    "retry passed by a reset": case([{}, BACKOFF, RETRY], "skipped", 1, retries_read=1,
+                                    offset_history=changes(("reset", 0, 1), topic="%RETRY%g#")),
+    "reset back": case([{}], "waiting", read=0, skips=skip("too_old", 0, -1), offset_history=changes(("reset", 1, 0))),
+    "read after a reset": case([{}], "consumed", 1, skips=skip("too_old", 0, -1), offset_history=changes(("reset", 1, 0))),
+    "read before a reset": case([{}], "consumed", 1, offset_history=changes(("reset", 1, 0), ("reset", 0, 1))),
+    "skipped before a reset": case([{}], "skipped", skips=skip("too_old", 0, -1), offset_history=changes(("reset", 1, 1))),
+    "filter narrowed": case([{}], "consumed", 1, subscriptions=subscribed("TAG", "a"),
+                            offset_history=changes(("filter", 1, 1))),
+    "filter widened": case([{}], "filtered_out", offset_history=changes(("filter", 1, 1), **ONLY_A)),
     "imported delivery": case(imported(TIMED, {}), "consumed", 1),
     "imported, delivered here": case([*imported(TIMED), {}], "consumed", 1),
     "imported retry": case(imported({}, BACKOFF, RETRY | {"born_timestamp": 1}), "consumed", 2, retries_read=1),
@@ -199,7 +254,7 @@ def table_rows(each: Case) -> dict[str, list[dict]]:
             | {"segment": 1_000, "physical_offset": at, "properties": properties}
         )
     offsets = [
-        {"topic": topic, "queue_id": 0, "client_id": client, "next_offset": offset}
+        {"topic": topic, "queue_id": 0, "client_id": client, "next_offset": offset, "generation": 0}
         for topic, read in (("T#", each.read), ("%RETRY%g#", each.retries_read))
         if read is not None
         for client, offset in (read if isinstance(read, dict) else {"": read}).items()
@@ -222,7 +277,7 @@ def states(spark) -> dict[str, list]:
             return frame_of(spark, tables[table.name], table.columns)
 
     found, names = defaultdict(list), list(CASES)
-    for row in ViewReader(Tables()).frame("message_states").orderBy("physical_offset").collect():
+    for row in ViewReader(Tables()).evaluate(STATE_FACTS).orderBy("physical_offset").collect():
         found[names[row.physical_offset // 1_000 - 1]].append(row)
     return found
 
@@ -231,8 +286,36 @@ def states(spark) -> dict[str, list]:
 def test_state_follows_from_the_records(states, name):
     each, number = CASES[name], str(list(CASES).index(name))
     assert [(row.state, row.attempts, row.due_ms) for row in states[name]] == each.expected
-    assert {row["group"] for row in states[name]} == {each.group and each.group.replace("#", number)}
-    assert {row.topic for row in states[name]} == {"Gone" if name == "deleted topic" else f"T{number}"}
+    for row in states[name]:
+        assert row["group"] == (each.group and each.group.replace("#", number))
+        assert row.topic == ("Gone" if name == "deleted topic" else f"T{number}")
+
+
+@pytest.mark.parametrize(
+    ("name", "facts"),
+    [
+        ("unread", (True, 0, 0, None)),
+        ("no group", (True, 0, 0, None)),
+        ("read", (False, 0, 0, None)),
+        ("rolled", (True, 1, 0, 1)),
+        ("backoff", (True, 1, 0, 1)),
+        ("retry unread", (True, 2, 0, None)),
+        ("dead", (True, 3, 0, None)),
+        ("dropped", (True, 0, 0, None)),
+        ("imported retry", (False, 2, 2, None)),
+        ("cancelled delay", (False, 0, 0, None)),
+        ("cancelled delay in one group", (False, 0, 0, 0)),
+    ],
+)
+def test_facts_name_the_record_to_act_on(states, name, facts):
+    [row] = states[name]
+    offsets = (row.record_offset, row.record_origin, row.parked_offset)
+    assert (row.is_open, *(each and each - row.physical_offset for each in offsets)) == facts
+
+
+def test_properties_are_those_of_the_first_record(states):
+    [row] = states["own tag"]
+    assert row.properties == {"UNIQ_KEY": row.unique_key, "TAGS": "b"}
 
 
 def test_error_is_the_last_one(states):
@@ -246,6 +329,11 @@ def test_error_is_the_last_one(states):
         ("orderly", "attempt 3, blocking its queue"),
         ("repeated commit", "its commit was a repeat of another message"),
         ("retry read", "on attempt 2"),
+        ("too old", "too old"),
+        ("replaced ahead of the offset", "replaced by a newer message"),
+        ("late start", "before the group's start"),
+        ("reset forward", "passed by a reset"),
+        ("cancelled backoff", None),
         ("oversized", "after 1 attempt"),
         ("redriven elsewhere", "to Manual"),
         ("redrive read", "after a redrive"),
