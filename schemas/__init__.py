@@ -13,6 +13,7 @@ from commitlake.schemas.epochs import EPOCHS
 from commitlake.schemas.erasures import ERASURES
 from commitlake.schemas.failures import FAILURES
 from commitlake.schemas.filter_classes import FILTER_CLASSES
+from commitlake.schemas.finished_ahead import FINISHED_AHEAD
 from commitlake.schemas.floors import FLOORS
 from commitlake.schemas.former_replicas import FORMER_REPLICAS
 from commitlake.schemas.holes import HOLES
@@ -77,6 +78,7 @@ TABLES = (
     CHECK_FAILURES,
     SKIPS,
     OFFSET_HISTORY,
+    FINISHED_AHEAD,
 )
 TABLES_BY_NAME = {table.name: table for table in TABLES}
 
@@ -95,6 +97,7 @@ __all__ = [
     "ERASURES",
     "FAILURES",
     "FILTER_CLASSES",
+    "FINISHED_AHEAD",
     "FLOORS",
     "FORMER_REPLICAS",
     "HOLES",
