@@ -49,6 +49,7 @@ SIZES: Mapping[str, str] = {
     "consume": "--messages 1000000 --rounds 3 --warm-ups 3",
     "deliver": "--messages 1000000",
     "life_cycle": "--messages 1000000",
+    "cancel": "--messages 1000000",
     "driver_share": "--messages 300000",
     "due_to_listener": "--ways service,loop --groups 1,10",
     "shop": "--seconds 300 --warm-up 180",

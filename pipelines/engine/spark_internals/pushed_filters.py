@@ -54,6 +54,11 @@ class StandIn:
             yield from self._filters(Node(child, plan))
 
 
+def is_deterministic(query: DataFrame) -> bool:
+    """Return False if a query has an expression such as `rand()`. The current time counts as a constant."""
+    return bool(query._jdf.queryExecution().analyzed().deterministic())
+
+
 def _terms(condition: Any) -> list[Any]:
     """Split a conjunction."""
     if Node(condition).kind != "And":
