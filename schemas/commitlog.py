@@ -30,6 +30,8 @@ COMMITLOG = Table(
         ("origin_offset", "long", "physical offset of the original message in the lineage"),
         ("purpose", "string", "why it was re-appended: deliver, hop, roll, retry, dead_letter, check, commit, rollback, …"),
         ("claim", "string", "the action taken on the source; (source_offset, claim) is unique"),
+        ("first_due_ms", "long", "when the message first fell due, epoch milliseconds; null stands for store_timestamp"),
+        ("redriven_ms", "long", "store_timestamp of the message's latest redrive, if one led to this row"),
     ),
     key=("physical_offset",),
     partition_by=("segment",),
@@ -39,7 +41,8 @@ COMMITLOG = Table(
     ),
     properties={"delta.appendOnly": "true"},
     constraints={"only_commitlake_may_append": "physical_offset IS NOT NULL AND append_seq IS NOT NULL"},
+    added_columns=("first_due_ms", "redriven_ms"),
 )  # fmt: skip
 
 # The columns that views show and that messages have in user code.
-MESSAGE_COLUMNS = tuple(name for name in COMMITLOG.names if name != "first_due_ms")
+MESSAGE_COLUMNS = tuple(name for name in COMMITLOG.names if name not in COMMITLOG.added_columns)

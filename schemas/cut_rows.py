@@ -19,4 +19,5 @@ CUT_ROWS = Table(
     key=("cut_seq", "physical_offset"),
     statistics=("cut_seq", "physical_offset"),
     generation=3,
+    added_columns=COMMITLOG.added_columns,
 )

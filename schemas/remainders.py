@@ -8,6 +8,8 @@ from commitlake.schemas.table import Table, columns
 _CHANGED = columns(
     ("body", "binary", "the schema's fields as JSON, without the erased array elements; null once the message has expired"),
     ("properties", "string", "only the tags and the id of the original message"),
+    ("first_due_ms", "long", "always null"),
+    ("redriven_ms", "long", "always null"),
 )  # fmt: skip
 _ADDED = columns(
     ("erasure_ids", "strings", "the erasures whose elements were removed"),
@@ -26,4 +28,5 @@ REMAINDERS = Table(
     key=("physical_offset", "store_timestamp", "append_id"),
     statistics=("physical_offset",),
     optional=True,
+    added_columns=COMMITLOG.added_columns,
 )

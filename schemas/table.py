@@ -29,6 +29,8 @@ class Table:
             generation has every required table of the earlier ones.
         optional: The table was introduced after version 2 of the store format, so a store may lack it. It then reads as
             empty, and the first write creates it.
+        added_columns: Columns that a table of an earlier release may lack. They then read as null, and the next write
+            adds them.
     """
 
     name: str
@@ -42,6 +44,7 @@ class Table:
     numbered_by: Literal["table", "group", "nothing"] = "table"
     generation: int = 1
     optional: bool = False
+    added_columns: tuple[str, ...] = ()
 
     @property
     def names(self) -> list[str]:

@@ -101,8 +101,8 @@ def plan_deliver(
         backlog: What the run's previous plan has left.
         limit: About how many messages an append takes, if not the default.
         known: A later checkpoint than the stored one.
-        timers_until_ms: Hold back the timers that are due after this time. Delay levels and retries cannot be cancelled,
-            so they are delivered regardless.
+        timers_until_ms: Hold back the timers that are due after this time. Delay levels and retries are delivered
+            regardless.
 
     Returns:
         A plan whose result has `delivered` (excluding POP checkpoints and acknowledgements), `hops` (messages that began
@@ -397,8 +397,15 @@ def delivered_copies(
                 back.when(F.size("left_levels") > 0, without(properties, LEVEL_LIST)).otherwise(properties)
             ),
             "due_ms": F.when(is_hop, F.get("left_due_ms", F.col("hop") - 1)),
+            "first_due_ms": F.when(~is_hop, _first_due_ms(F.coalesce(F.array_max("left_due_ms"), "due_ms"))),
         },
     )
+
+
+def _first_due_ms(last_due_ms: Column) -> Column:
+    """Return when a delivered message first fell due: not before its put, nor after this delivery. A retry keeps its own."""
+    put_ms = F.when(F.col("origin_offset").isNull(), F.col("store_timestamp"))
+    return F.coalesce("first_due_ms", F.greatest(F.least(last_due_ms, "dequeue_ms"), put_ms))
 
 
 @per_application
@@ -424,6 +431,7 @@ def _delivery_expressions(precision_ms: int) -> tuple[dict[str, Column], Column,
         "queue_id": F.col("real_queue_id"),
         "properties": back.otherwise(properties),
         "due_ms": F.lit(None).cast("long"),
+        "first_due_ms": _first_due_ms(F.col("due_ms")),
     }
     target = {"real_topic": topic, "real_queue_id": queue_id, "claim": F.lit(SETTLE)}
     return target, is_deliverable, back, delivered

@@ -100,6 +100,7 @@ def log_rows(
     Args:
         placed: Rows with `physical_offset` and every log column that is neither in `columns` nor set here.
         columns: Overrides. If `due_ms` is null, an optional `due_after_ms` is added to the store timestamp instead.
+            `first_due_ms` and `redriven_ms` default to null; the latter is the store timestamp if `is_redrive` is true.
         after: The log's state after the append, which supplies its number and store timestamp.
     """
     stamps = {
@@ -111,11 +112,12 @@ def log_rows(
 
 def stamped_log_rows(placed: DataFrame, columns: Mapping[str, Column], segment_bytes: int) -> DataFrame:
     """Like `log_rows`, if `placed` or `columns` also has `store_timestamp`, `append_seq` and `append_id`."""
-    given = dict(columns)
-    due_after_ms = given.pop("due_after_ms", None)
-    if due_after_ms is not None:
-        waits_from = F.least(given.get("store_timestamp", F.col("store_timestamp")), F.lit(FARTHEST_MS))
-        given["due_ms"] = F.coalesce(given["due_ms"], waits_from + due_after_ms)
+    given = {**dict.fromkeys(("first_due_ms", "redriven_ms"), F.lit(None)), **columns}
+    stored_ms = given.get("store_timestamp", F.col("store_timestamp"))
+    if (due_after_ms := given.pop("due_after_ms", None)) is not None:
+        given["due_ms"] = F.coalesce(given["due_ms"], F.least(stored_ms, F.lit(FARTHEST_MS)) + due_after_ms)
+    if (is_redrive := given.pop("is_redrive", None)) is not None:
+        given["redriven_ms"] = F.when(is_redrive, stored_ms).otherwise(given["redriven_ms"])
     physical_offset = given.get("physical_offset", F.col("physical_offset"))
     given["segment"] = segment_of(physical_offset, segment_bytes)
     return placed.select(

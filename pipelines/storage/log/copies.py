@@ -24,6 +24,7 @@ from commitlake.pipelines.storage.log.claims import Span, at_offsets, spans_of_o
 from commitlake.pipelines.storage.log.copy_order import SORT_COLUMNS, Key, in_splits, splits_by_size
 from commitlake.pipelines.storage.log.count import CountedSplit, CountRules, QueueNums, count_batches
 from commitlake.pipelines.storage.log.decisions import joined, with_decisions
+from commitlake.pipelines.storage.log.first_due import INHERITED_FIRST_DUE_MS_SQL
 from commitlake.pipelines.storage.log.local_rows import with_local_offsets
 from commitlake.pipelines.storage.log.offset_columns import with_offsets
 from commitlake.pipelines.storage.log.place import place
@@ -64,6 +65,7 @@ INHERITED_COLUMNS = (
     "properties",
     "topic",
     "queue_id",
+    "redriven_ms",
 )
 
 ORIGINS = pa.schema([("source_offset", pa.int64()), ("origin_offset", pa.int64())])
@@ -104,7 +106,7 @@ def copies_of(chosen: DataFrame, columns: Mapping[str, Column]) -> DataFrame:
         chosen: Log rows with `claim` (idempotency key), `purpose` (action) and `order` (sort key), plus an integer
             `rank` that orders the new rows if one message yields several. A column `notes` is kept for the caller.
         columns: Overrides for any of INHERITED_COLUMNS, `due_ms`, `due_after_ms` (relative to the append),
-            `prepared_transaction_offset`, `purpose`, `body` and `body_bytes`.
+            `first_due_ms`, `prepared_transaction_offset`, `purpose`, `body` and `body_bytes`.
     """
     names = chosen.columns
     carried = tuple(name for name in ("rank", "notes") if name in names)
@@ -131,6 +133,7 @@ def _copy_columns(columns: Mapping[str, Column], carried: Sequence[str]) -> tupl
         "body": body,
         "due_ms": columns.get("due_ms", F.lit(None)).cast("long"),
         "due_after_ms": columns.get("due_after_ms", F.lit(None)).cast("long"),
+        "first_due_ms": columns.get("first_due_ms", F.expr(INHERITED_FIRST_DUE_MS_SQL)),
         "size_bytes": record_bytes(sys_flag, topic, body_bytes, F.octet_length(properties)),
         "source_offset": F.col("physical_offset"),
         "origin_offset": F.coalesce("origin_offset", "physical_offset"),
@@ -302,6 +305,9 @@ def _placed_columns() -> dict[str, Column]:
         "body_crc": body_crc(F.col("body")),
         "due_ms": F.col("due_ms"),
         "due_after_ms": F.col("due_after_ms"),
+        "first_due_ms": F.col("first_due_ms"),
+        "redriven_ms": F.col("redriven_ms"),
+        "is_redrive": F.col("purpose") == "redrive",
     }
 
 

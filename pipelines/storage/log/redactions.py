@@ -5,6 +5,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.storage.rocketmq.message_ids import is_message_id, message_id, offset_of_id
 from commitlake.pipelines.storage.rocketmq.names import (
+    CANCELLATION_TOPIC,
     HALF_TOPIC,
     OP_TOPIC,
     REVIVE_PREFIX,
@@ -33,7 +34,7 @@ IDENTITY = ("physical_offset", "store_timestamp", "append_id")
 def expiring_topic_hours(settings: Settings) -> dict[str, int]:
     """Return the maximum retention in hours per topic. Topics of pending messages and their outcomes never have one."""
     hours = settings.topic_hours if settings["topicExpiryEnable"] else {}
-    internal = (SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC, OP_TOPIC)
+    internal = (SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC, OP_TOPIC, CANCELLATION_TOPIC)
     return {
         topic: each
         for topic, each in hours.items()

@@ -40,12 +40,13 @@ from commitlake.schemas import (
     PROGRESS,
     QUEUE_BOUNDS,
     RUN_RECORDS,
+    SKIPS,
 )
 
 log = logging.getLogger(__name__)
 
 # A service commits to these in every cycle. Compare-and-swap orders those commits, never a later read of another table.
-_STEADY_TABLES = (COMMITLOG, CONSUMER_OFFSETS, FAILURES, PROGRESS, QUEUE_BOUNDS, *DERIVED)
+_STEADY_TABLES = (COMMITLOG, CONSUMER_OFFSETS, FAILURES, PROGRESS, QUEUE_BOUNDS, SKIPS, *DERIVED)
 
 
 @dataclass
@@ -95,7 +96,9 @@ def commit[ResultT: Mapping[str, Any]](
         retry_in_turn(store, attempt, attempts)
     finally:
         # Idle jobs check the log itself, and a running consumer's progress is no news to them.
-        unsignalled = (COMMITLOG, FAILURES, CONSUMER_OFFSETS) if store.reuses_versions else (COMMITLOG,)
+        unsignalled = (
+            (COMMITLOG, FAILURES, SKIPS, CONSUMER_OFFSETS) if store.reuses_versions else (COMMITLOG,)
+        )
         if committed.counts.keys() - {table.name for table in unsignalled}:
             signal_change(store)
     return committed

@@ -141,8 +141,10 @@ def read_to_arrow(
             rows = stored.read(use_threads=False)
             rows.validate(full=True)  # only Spark copes with invalid UTF-8
             rows = with_values(rows, **file.partition)  # some writers also store these columns
-            if not set(rows.column_names) >= set(schema.names):  # the file predates a column
+            missing = set(schema.names) - set(rows.column_names)
+            if not missing <= set(table.added_columns):
                 return None
+            rows = with_values(rows, **dict.fromkeys(missing, pa.nulls(rows.num_rows)))
             parts.append(rows.select(schema.names).cast(schema))
     except pa.ArrowException, OSError:
         return None

@@ -206,7 +206,7 @@ class Snapshot:
         if files is not None and (is_small or within):
             rows = read_files(self.store.spark, self.store.path(table), table, files, self.store.tiny_files)
         if rows is None:
-            rows = _with_all_columns(table, self._pin(table).read(self.store.spark))
+            rows = with_missing_columns(self._pin(table).read(self.store.spark), table, table.names)
         if not is_small or (row_count(files or ()) or 0) > SMALL_ROWS:
             note_large_read(self.store.spark)
         return rows.where(within.condition()) if within else rows, is_small
@@ -383,12 +383,10 @@ def _writable(table: Table, rows: Rows) -> DataFrame | pa.Table:
     return rows if isinstance(rows, DataFrame | pa.Table) else table_of(rows, table.columns)
 
 
-def _with_all_columns(table: Table, rows: DataFrame) -> DataFrame:
-    """Add, as nulls, the columns introduced after the table was created."""
+def with_missing_columns(rows: DataFrame, table: Table, names: Sequence[str]) -> DataFrame:
+    """Add, as nulls, those of the named columns that were introduced after the table was created."""
     missing = {
-        field.name: F.lit(None).cast(field.dataType)
-        for field in table.columns
-        if field.name not in rows.columns
+        name: F.lit(None).cast(table.columns[name].dataType) for name in names if name not in rows.columns
     }
     return rows.withColumns(missing) if missing else rows
 

@@ -31,7 +31,7 @@ from commitlake.pipelines.storage.store.format_version import (
 )
 from commitlake.pipelines.storage.store.past import epoch_ms
 from commitlake.pipelines.storage.store.s3 import enable_s3
-from commitlake.pipelines.storage.store.snapshot import Snapshot, expect_no_empty_commit
+from commitlake.pipelines.storage.store.snapshot import Snapshot, expect_no_empty_commit, with_missing_columns
 from commitlake.pipelines.storage.store.tiny_files import TinyFileReader
 from commitlake.pipelines.storage.views.read import VIEWS, read_view
 from commitlake.pipelines.times import format_time
@@ -243,11 +243,13 @@ class StoreTables:
         if table.optional and not self.has_table(table):
             return frame_of(self.spark, [], table.columns)
         if is_connect(self.spark):
-            return ConnectTable(self.spark, self.path(table)).read(self.as_of_ms)
-        note_large_read(self.spark)
-        newest = self.delta(table).newest()
-        expect_no_empty_commit(self.uri, table, newest)
-        return newest.read(self.spark, pinned=self.as_of_ms is not None)
+            rows = ConnectTable(self.spark, self.path(table)).read(self.as_of_ms)
+        else:
+            note_large_read(self.spark)
+            newest = self.delta(table).newest()
+            expect_no_empty_commit(self.uri, table, newest)
+            rows = newest.read(self.spark, pinned=self.as_of_ms is not None)
+        return with_missing_columns(rows, table, table.added_columns)
 
     def delta(self, table: Table) -> TableLog:
         """Return the Delta transaction log of a table."""

@@ -64,10 +64,11 @@ def _schema(metadata: Mapping[str, Any]) -> StructType:
 
 
 def _new_metadata(write: Write, base: DeltaSnapshot) -> Mapping[str, Any] | None:
-    """Return the metadata that adds missing constraints or, if the whole table is replaced, columns or a partitioning."""
+    """Return the metadata that adds missing constraints and columns or, if the whole table is replaced, a partitioning."""
     stored = _schema(base.metadata)
     is_whole = write.replaces is not None and not write.replaces
-    new = [column for column in write.table.columns if is_whole and column.name not in stored.names]
+    addable = write.table.names if is_whole else write.table.added_columns
+    new = [write.table.columns[name] for name in addable if name not in stored.names]
     constraints = write.table.constraint_properties
     if not new and write.repartition_by is None:
         return None if constraints.keys() <= base.properties.keys() else changed_metadata(base, constraints)

@@ -39,7 +39,7 @@ def log_row(message: dict[str, Any], segment_bytes: int, append_seq: int = 0) ->
         message["topic"], message["queueId"], message["queueOffset"], message["flag"], message["sysFlag"],
         message["bodyCRC"], message["bornTimestamp"], message["bornHost"].lstrip("/"), message["storeTimestamp"],
         message["storeHost"].lstrip("/"), message["reconsumeTimes"], message["preparedTransactionOffset"], body,
-        properties, append_seq, "golden", None, None, None, None, None,
+        properties, append_seq, "golden", None, None, None, None, None, None, None,
     )  # fmt: skip
 
 

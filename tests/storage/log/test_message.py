@@ -7,7 +7,7 @@ import pyarrow as pa
 import pytest
 
 from commitlake.pipelines.storage.log.message import STORED, Columns, Message, StoredMessage
-from commitlake.schemas import COMMITLOG
+from commitlake.schemas.commitlog import MESSAGE_COLUMNS
 
 pytestmark = pytest.mark.quick
 
@@ -55,7 +55,7 @@ def test_consumed_message_has_its_start_time(messages: list[StoredMessage]) -> N
 
 
 def test_message_exposes_every_log_column(messages: list[StoredMessage]) -> None:
-    assert {*COMMITLOG.names} <= {field.name for field in fields(Message)}
+    assert {*MESSAGE_COLUMNS} <= {field.name for field in fields(Message)}
     assert {name: getattr(messages[1], name) for name in ("segment", "append_seq", "claim")} == {
         "segment": 8,
         "append_seq": 8,

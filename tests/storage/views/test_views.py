@@ -8,7 +8,8 @@ from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.views.messages import properties_sql
 from commitlake.pipelines.storage.views.read import VIEWS
 from commitlake.pipelines.storage.views.view import View
-from commitlake.schemas import COMMITLOG, TABLES
+from commitlake.schemas import TABLES
+from commitlake.schemas.commitlog import MESSAGE_COLUMNS
 from tests.reading.query.golden import cases
 
 NAME_END, END = "\x01", "\x02"
@@ -63,7 +64,7 @@ def test_empty_store_shows_only_its_empty_queues(store: StoreTables):
         for topic in store.topics.collect()
         for queue_id in range(topic.read_queue_nums)
     )
-    assert store.messages.columns[: len(COMMITLOG.names)] == COMMITLOG.names
+    assert store.messages.columns[: len(MESSAGE_COLUMNS)] == [*MESSAGE_COLUMNS]
 
 
 def test_messages_match_the_broker_decoder(golden_a: StoreTables):
