@@ -38,6 +38,7 @@ class PublishResult(OperationResult):
         matched: For a replay, the messages that match the predicate.
         already: For a replay, those that an earlier run with this id had sent, even if they have expired since.
         publish_id: For a replay, its idempotency key.
+        cancelled: Messages that were left out because they are cancelled.
     """
 
     published: int = field(metadata=SUMMED)
@@ -47,11 +48,14 @@ class PublishResult(OperationResult):
     matched: int | None = field(default=None, metadata=OMIT_IF_NONE)
     already: int | None = field(default=None, metadata=OMIT_IF_NONE)
     publish_id: str | None = field(default=None, metadata=OMIT_IF_NONE)
+    cancelled: int = field(default=0, metadata=SUMMED)
 
     def followed_by(self, later: Self) -> Self:
         total = super().followed_by(later)
-        # A replay counts its skipped messages afresh in each round.
-        return total if later.matched is None else replace(total, skipped=later.skipped)
+        # A replay counts the messages that it leaves out afresh in each round.
+        if later.matched is None:
+            return total
+        return replace(total, skipped=later.skipped, cancelled=later.cancelled)
 
 
 def publish(
@@ -72,6 +76,9 @@ def publish(
 
     Delivery is at-least-once, and in order as `spread` defines it. Progress is committed about every 15 seconds, and the
     next run resumes from it. Keys are read from ROCKETMQ_ACCESS_KEY, ROCKETMQ_SECRET_KEY and ROCKETMQ_SECURITY_TOKEN.
+
+    A message is not sent if it is cancelled for all groups or in a relay's group, nor is a retry or dead letter that is
+    cancelled in its own group. A new cancellation applies from the next commit.
 
     Args:
         namesrv: HOST:PORT of the name servers or of a remoting proxy, or an `Endpoint` for TLS and namespaces.
@@ -110,8 +117,10 @@ def publish(
         )
     publisher = Publisher(context, SendRules(access, {}, rate, skip_rejected))
     if where is None:
-        skipped = relay(publisher, group or "", topic or "", to_topic, wanted)
-        result = PublishResult(publisher.published, publisher.rejected, skipped, len(publisher.failures))
+        skipped, cancelled = relay(publisher, group or "", topic or "", to_topic, wanted)
+        result = PublishResult(
+            publisher.published, publisher.rejected, skipped, len(publisher.failures), cancelled=cancelled
+        )
     else:
         name = publish_id or digest(where.strip(), to_topic, cluster_name(access))
         with sql_errors():  # the predicate may fail on a value
@@ -121,9 +130,10 @@ def publish(
             publisher.rejected,
             counts.skipped,
             len(publisher.failures),
-            matched=counts.pending + counts.already + counts.skipped,
+            matched=counts.pending + counts.already + counts.skipped + counts.cancelled,
             already=counts.already,
             publish_id=name,
+            cancelled=counts.cancelled,
         )
         warn_of_misses(context, context.store.snapshot(), where, bool(result.matched))
     raise_if_partial(

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from functools import partial
+from typing import NamedTuple
 
 import numpy as np
 from pyspark.sql import Column
@@ -10,6 +11,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.brokers.publish.ahead import AheadRecords
 from commitlake.pipelines.brokers.publish.outgoing import PublisherMarks, outgoing_rows
 from commitlake.pipelines.brokers.publish.publisher import Publisher
+from commitlake.pipelines.brokers.publish.skips import SKIP_COLUMNS, skip_cancelled
 from commitlake.pipelines.brokers.publish.spread import (
     Layout,
     Spread,
@@ -37,8 +39,17 @@ from commitlake.schemas import CONSUME_QUEUE
 FETCH_MESSAGES = 500_000
 
 
-def relay(publisher: Publisher, group: str, topic: str, to_topic: str | None, spread: Spread | None) -> int:
-    """Send the messages that the group has not consumed, and commit its offsets. Return the number skipped."""
+class LeftOut(NamedTuple):
+    """The numbers of messages that a relay's offsets have passed without a send."""
+
+    skipped: int
+    cancelled: int
+
+
+def relay(
+    publisher: Publisher, group: str, topic: str, to_topic: str | None, spread: Spread | None
+) -> LeftOut:
+    """Send the messages that the group has not consumed, and commit its offsets."""
     context = publisher.context
     snapshot = context.store.snapshot()
     membership = join(snapshot, group, SubscriptionOptions(topic), False, context.now_ms)
@@ -63,13 +74,13 @@ def relay(publisher: Publisher, group: str, topic: str, to_topic: str | None, sp
         locks.lock(position.unread)
     try:
         free = [queue for queue in queues if queue not in locks.left]
-        skipped = _relay_queues(publisher, tracker, locks, free, selection, to_topic or topic, spread)
+        left_out = _relay_queues(publisher, tracker, locks, free, selection, to_topic or topic, spread)
     except BaseException as failure:
         # After Ctrl-C, tasks may still be sending, so the locks are left to expire.
         locks.stop_renewing() if context.is_interruption(failure) else locks.unlock()
         raise
     locks.unlock()
-    return skipped
+    return left_out
 
 
 def _record_spread(context: JobContext, name: str, wanted: Spread | None, has_offsets: bool) -> Spread:
@@ -94,7 +105,7 @@ def _relay_queues(
     selection: Selection,
     target: str,
     spread: Spread,
-) -> int:
+) -> LeftOut:
     position, subscription = tracker.start(queues), selection.subscription
     generations = {queue: offset.generation for queue, offset in position.committed.items()}
     # Lanes that go to the same queue of the target are sent as one.
@@ -115,7 +126,8 @@ def _relay_queues(
         layout = publisher.context.commit(
             partial(plan_layout, name=name, spread=spread, topics=[subscription.topic])
         ).result["layout"]
-    sequence, offset, skipped = F.col("queue_id") * width + F.col("lane"), F.col("queue_offset"), 0
+    sequence, offset = F.col("queue_id") * width + F.col("lane"), F.col("queue_offset")
+    skipped = cancelled = 0
     while True:
         positions = {
             queue: each
@@ -139,6 +151,8 @@ def _relay_queues(
             for lane, end in each.ahead.items()
         }
         unsent = rows.where(offset >= _looked_up(ahead, sequence)) if ahead else rows
+        if (skips := skip_cancelled(publisher.context, subscription.group, batch, unsent)) is not None:
+            unsent = unsent.join(skips, SKIP_COLUMNS, "left_anti")
         progress = publisher.send(
             outgoing_rows(unsent, F.lit(target), sequence, marks, is_from_broker()), batch.largest_size, width
         )
@@ -149,11 +163,14 @@ def _relay_queues(
             each.queue: positions[each.queue].after(each.to_offset, stops[each.queue]) for each in ranges
         }
         skipped += sum(each.offset - starts[queue] for queue, each in reached.items())
+        ends = {queue[1]: each.offset for queue, each in reached.items()}
+        passed = rows.where(offset < _looked_up(ends, F.col("queue_id")))
+        passed_skips = 0 if skips is None else passed.join(skips, SKIP_COLUMNS, "left_semi").count()
+        cancelled += passed_skips
         if ahead or any(each.ahead for each in reached.values()):
-            ends = {queue[1]: each.offset for queue, each in reached.items()}
-            skipped -= rows.where(offset < _looked_up(ends, F.col("queue_id"))).count()
+            skipped -= passed.count()
         else:
-            skipped -= sum(sent.published + sent.rejected for sent in progress.values())
+            skipped -= passed_skips + sum(sent.published + sent.rejected for sent in progress.values())
         held = {queue: each for queue, each in reached.items() if locks.holds(queue)}
         publisher.context.commit(partial(records.plan, positions=held))
         accepted = tracker.commit(
@@ -165,7 +182,7 @@ def _relay_queues(
         rejected = reached.keys() - accepted  # reset or taken over meanwhile
         positions = {queue: each for queue, each in (positions | reached).items() if queue not in rejected}
     tracker.flush()
-    return skipped
+    return LeftOut(skipped, cancelled)
 
 
 def _looked_up(values: Mapping[int, int], index: Column) -> Column:

@@ -31,7 +31,9 @@ from commitlake.pipelines.brokers.publish.watermark import (
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume.options import conflict
+from commitlake.pipelines.reading.query.cancelled import with_cancelled_flags, with_owner
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
+from commitlake.pipelines.storage.log.cancelled import cancellation_count
 from commitlake.pipelines.storage.rocketmq.names import (
     DEAD_LETTER_PREFIX,
     RETRY_PREFIX,
@@ -45,13 +47,8 @@ from commitlake.pipelines.storage.store.row_filter import RowFilter, between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import messages_of
 from commitlake.pipelines.storage.views.read_only_sql import expect_predicate, matching_rows
-from commitlake.pipelines.storage.views.retries import GROUP_SQL, POP_RETRY_TOPICS_SQL, original_topic_sql
-from commitlake.schemas import (
-    COMMITLOG,
-    CONSUMER_OFFSETS,
-    SUBSCRIPTION_GROUPS,
-    TOPICS,
-)
+from commitlake.pipelines.storage.views.retries import original_topic_sql
+from commitlake.schemas import COMMITLOG
 
 # Matches are counted per bucket of the log. Buckets are merged into windows, each of which is shuffled and sent at once.
 BUCKET_BYTES, WINDOW_MESSAGES = 16 * 1024**2, 500_000
@@ -66,11 +63,12 @@ Bucket = tuple[int, int, int]
 
 @dataclass(frozen=True)
 class ReplayCounts:
-    """The matching messages that are to be sent, were sent earlier, or are never sent."""
+    """The matching messages that are to be sent, were sent earlier, are never sent, or are cancelled."""
 
     pending: int
     already: int
     skipped: int
+    cancelled: int
 
 
 @dataclass(frozen=True)
@@ -83,7 +81,7 @@ class Replay:
     spread: Spread | None = None
 
     def run(self, publisher: Publisher, dry_run: bool) -> ReplayCounts:
-        """Send the matching messages that are not sent yet. Return the counts from before sending."""
+        """Send the matching messages that are not sent yet. Return the counts, in which they are still `pending`."""
         context = publisher.context
         snapshot = context.store.snapshot()
         expect_predicate(context.spark, "--where", self.where)
@@ -99,6 +97,7 @@ class Replay:
                 F.max(offset).alias("last"),
                 F.count("*").alias("messages"),
                 F.max("size_bytes").alias("largest"),
+                F.count_if("is_partly_cancelled").alias("partly_cancelled"),
             )
             .collect()
         )
@@ -114,6 +113,12 @@ class Replay:
                 f"skipped {plural(states['internal'], 'matching record')} of internal topics. Scheduled and "
                 "transactional messages can be published once they are delivered to their own topics"
             )
+        if partly_cancelled := sum(row.partly_cancelled for row in pending):
+            context.warn(
+                f"the replay includes {plural(partly_cancelled, 'message')} cancelled only in some groups, and every "
+                "group of the cluster can read them. To leave them out, cancel them with --all-groups"
+            )
+        cancelled_meanwhile = 0
         if dry_run:
             for target, messages in targets.most_common(TARGETS_LISTED):
                 context.info(f"{plural(messages, 'message')} would go to {target}")
@@ -126,13 +131,17 @@ class Replay:
                 [(row.first, row.last, row.messages) for row in pending],
                 max(row.largest for row in pending),
             )
+            has_news = cancellation_count(context.store.snapshot()) != cancellation_count(snapshot)
+            if has_news and not publisher.failures:
+                cancelled_meanwhile = states["pending"] - publisher.published - publisher.rejected
         counts = ReplayCounts(
-            states["pending"],
+            states["pending"] - cancelled_meanwhile,
             searched.sent + states["already"],
             searched.skipped + states["internal"] + states["echo"],
+            searched.cancelled + states["cancelled"] + cancelled_meanwhile,
         )
         if not dry_run and not publisher.failures and log_end > searched.offset and is_stable(self.where):
-            reached = Watermark(log_end, counts.already + counts.pending, counts.skipped)
+            reached = Watermark(log_end, counts.already + counts.pending, counts.skipped, counts.cancelled)
             context.commit(lambda at: plan_watermark(at, snapshot, self.publish_id, self.where, reached))
         return counts
 
@@ -163,7 +172,7 @@ class Replay:
         self, publisher: Publisher, layout: Layout, in_window: RowFilter, largest_bytes: int
     ) -> bool:
         """Send pending messages of a window and commit the positions. Return whether it has more."""
-        # A new snapshot has the latest positions, and omits messages that were erased meanwhile.
+        # A new snapshot has the latest positions, and omits messages that were erased or cancelled meanwhile.
         snapshot = publisher.context.store.snapshot()
         rows = self._matches(publisher, snapshot, layout, in_window, with_lane=True)
         rows = rows.where((F.col("state") == "pending") & F.col("target").isin(*publisher.rules.routes))
@@ -185,13 +194,14 @@ class Replay:
         within: RowFilter,
         with_lane: bool = False,
     ) -> DataFrame:
-        """Return the matching log rows with their `target` topic and `state`: pending, already, internal or echo."""
+        """Return the matching log rows with `target` topic and `state`: pending, already, internal, echo or cancelled."""
         positions = [(*queue, *last) for queue, last in self._positions(snapshot).items()]
         messages = messages_of(snapshot, snapshot.read_in_tasks(COMMITLOG, within), _RAW_PROPERTIES)
         matched = matching_rows(messages, "--where", self.where, "the view messages")
         # Parsing the view's map of properties is slow, so only the predicate may use it.
         stored, topic, is_sent = F.col(_RAW_PROPERTIES), F.col("topic"), F.lit(False)
-        matched = self._with_target(snapshot, matched).withColumn("properties", stored)
+        matched = self._with_target(snapshot, with_cancelled_flags(snapshot, matched))
+        matched = matched.withColumn("properties", stored)
         if positions or with_lane:
             matched = layout.with_lane(matched)
         if positions:
@@ -209,6 +219,8 @@ class Replay:
             .when(
                 PublisherMarks.of(snapshot, publisher.rules.access, self.publish_id).is_echo(stored), "echo"
             )
+            # A lane's position also passes the messages that were left out, so it cannot show that these were sent.
+            .when(F.col("is_cancelled"), "cancelled")
             .when(is_sent, "already")
             .otherwise("pending")
         )
@@ -217,18 +229,11 @@ class Replay:
     def _with_target(self, snapshot: Snapshot, messages: DataFrame) -> DataFrame:
         if self.to_topic is not None:
             return messages.withColumn("target", F.lit(self.to_topic))
-        pop_topics = snapshot.store.spark.sql(
-            POP_RETRY_TOPICS_SQL,
-            consumer_offsets=snapshot.read(CONSUMER_OFFSETS),
-            subscription_groups=snapshot.read(SUBSCRIPTION_GROUPS),
-            topics=snapshot.read(TOPICS),
-        )
         topic = F.col("topic")
         is_failed = topic.startswith(DEAD_LETTER_PREFIX) | topic.startswith(RETRY_PREFIX)
         return (
-            messages.withColumn("properties", F.when(is_failed, properties_map(F.col(_RAW_PROPERTIES))))
-            .join(F.broadcast(pop_topics), topic == F.col("pop_topic"), "left")
-            .withColumn("group", F.expr(GROUP_SQL))
+            with_owner(snapshot, messages)
+            .withColumn("properties", F.when(is_failed, properties_map(F.col(_RAW_PROPERTIES))))
             .withColumn("target", F.coalesce(F.when(is_failed, F.expr(original_topic_sql("`group`"))), topic))
         )
 

@@ -1,7 +1,7 @@
 """Remember how far a replay has searched the log, so that repeating it reads only newer messages."""
 
 import re
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 
 from commitlake.pipelines.brokers.publish.positions import PositionRow, read_rows, rows_writes
 from commitlake.pipelines.storage.log.one_row import last_row
@@ -18,11 +18,12 @@ _CHANGING = re.compile(
 
 @dataclass(frozen=True)
 class Watermark:
-    """Every match below the physical offset `offset` was either sent or skipped."""
+    """Every match below the physical offset `offset` was sent, skipped or cancelled."""
 
     offset: int = 0
     sent: int = 0
     skipped: int = 0
+    cancelled: int = 0
 
 
 def is_stable(where: str) -> bool:
@@ -39,7 +40,7 @@ def read_watermark(snapshot: Snapshot, publish_id: str, where: str) -> Watermark
     rows = {row.queue_id: row for row in read_rows(snapshot, f"searched {publish_id}")}
     if not rows or rows[0].topic != _fingerprint(snapshot, where, rows[0].physical_offset):
         return Watermark()
-    return Watermark(*(rows[number].physical_offset for number in range(3)))
+    return Watermark(*(rows[number].physical_offset for number in sorted(rows)))
 
 
 def plan_watermark(
@@ -47,7 +48,7 @@ def plan_watermark(
 ) -> Plan:
     """Plan recording a watermark in the log of the snapshot `searched`."""
     name = _fingerprint(searched, where, new.offset)
-    rows = [PositionRow(name, *each) for each in enumerate((new.offset, new.sent, new.skipped))]
+    rows = [PositionRow(name, *each) for each in enumerate(astuple(new))]
     return Plan(rows_writes(snapshot, {f"searched {publish_id}": rows}))
 
 
