@@ -14,6 +14,7 @@ from commitlake.pipelines.lake.targets.resumption import expect_owner
 from commitlake.pipelines.lake.targets.target import Target
 from commitlake.pipelines.patterns import is_pattern, matches
 from commitlake.pipelines.reading.query.queues import expect_topic
+from commitlake.pipelines.storage.rocketmq.names import CANCELLATION_TOPIC
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
@@ -26,7 +27,7 @@ def split_list(given: str | Sequence[str]) -> tuple[str, ...]:
 
 def matching_topics(snapshot: Snapshot, patterns: Sequence[str]) -> set[str]:
     """Return the topics that have had messages and that the patterns select."""
-    used = {topic for topic, _ in read_log_offsets(snapshot).next_queue_offsets}
+    used = {topic for topic, _ in read_log_offsets(snapshot).next_queue_offsets} - {CANCELLATION_TOPIC}
     wants_any = not all(each.startswith("!") for each in patterns)
     return {topic for topic in used if wants_any and matches(topic, patterns)}
 

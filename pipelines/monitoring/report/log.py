@@ -8,7 +8,11 @@ from commitlake.pipelines.monitoring.report.parts import Chart, Section, Tile
 from commitlake.pipelines.monitoring.report.queries import ReportQuery, ReportRows, report_query
 from commitlake.pipelines.monitoring.report.readers import counted_topics
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, PLAIN, TRANSACTION_BITS
-from commitlake.pipelines.storage.rocketmq.names import FIRST_GROUPS, RESERVED_GROUP_PREFIX
+from commitlake.pipelines.storage.rocketmq.names import (
+    CANCELLATION_TOPIC,
+    FIRST_GROUPS,
+    RESERVED_GROUP_PREFIX,
+)
 from commitlake.schemas.queue_bounds import LOG_BOUNDS_QUEUE, LOG_TOPIC
 
 # Runs before the other queries, because its time range determines the throughput buckets.
@@ -95,6 +99,7 @@ def throughput(log: ReportRows) -> ReportQuery:
         f"""
         SELECT store_timestamp - store_timestamp % {width} AS start_ms, count(*) AS messages, sum(size_bytes) AS bytes
         FROM commitlog
+        WHERE topic <> '{CANCELLATION_TOPIC}'
         GROUP BY start_ms
         ORDER BY start_ms
         """,

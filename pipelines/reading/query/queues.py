@@ -15,6 +15,7 @@ from commitlake.pipelines.storage.log.claims import SETTLE
 from commitlake.pipelines.storage.log.park import is_parking_topic, parked_messages
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.rocketmq.imported import is_imported
+from commitlake.pipelines.storage.rocketmq.names import CANCELLATION_TOPIC
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets, read_unverified_log_offsets
 from commitlake.pipelines.storage.store.progress import expect_intact, followed_rows, last_derived_append
 from commitlake.pipelines.storage.store.role import is_mirror, is_slave, settings_now
@@ -128,7 +129,7 @@ def is_up_to_date(snapshot: Snapshot) -> bool:
 def awaiting_dispatch(snapshot: Snapshot, topics: Collection[str] | None = None) -> int:
     """Count the messages of these topics that are in the log but not yet visible to consumers.
 
-    The default is all topics except those that park scheduled and half messages, which dispatch does not release.
+    The default is all topics except those of cancellations and of parked messages, which dispatch does not release.
     """
     if topics is not None:
         return sum(
@@ -137,7 +138,7 @@ def awaiting_dispatch(snapshot: Snapshot, topics: Collection[str] | None = None)
     if (followed := coverage_if_behind(snapshot, CONSUME_QUEUE)) is None:
         return 0
     pending = snapshot.read_after(COMMITLOG, followed).where(has_queue_entry())
-    return pending.where(~is_parking_topic(F.col("topic"))).count()
+    return pending.where(~is_parking_topic(F.col("topic")) & (F.col("topic") != CANCELLATION_TOPIC)).count()
 
 
 def scheduled_since_dispatch(snapshot: Snapshot) -> int:
