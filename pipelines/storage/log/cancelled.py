@@ -34,6 +34,10 @@ from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.answer import limit_plus_one
 from commitlake.schemas import CLAIMS, COMMITLOG
 
+# The `flag` of a record that settles a parked one, whose offset is in `prepared_transaction_offset`. Unlike a claim, both
+# survive an export.
+SETTLE_FLAG = 1
+
 
 def cancellation_count(snapshot: Snapshot) -> int:
     """Return how many cancellation records the log has ever had. It reads only the log's end offsets."""
@@ -70,10 +74,12 @@ def cancellation_rows(chosen: DataFrame) -> DataFrame:
 
 @per_application
 def _overrides() -> dict[str, Column]:
+    settles = F.col("claim") == SETTLE
     return {
         "topic": F.lit(CANCELLATION_TOPIC),
         "queue_id": F.lit(0),
-        "flag": F.lit(0),
+        "flag": F.when(settles, SETTLE_FLAG).otherwise(0),
+        "prepared_transaction_offset": F.when(settles, F.col("physical_offset")).otherwise(0),
         "sys_flag": F.col("sys_flag").bitwiseAND(STORE_HOST_IPV6),
         "born_host": F.lit("0.0.0.0:0"),  # erasure leaves these records alone
         "reconsume_times": F.lit(0),
