@@ -44,7 +44,7 @@ ASSET_TRIGGERS = {
     LOG_GREW.name: (
         LOG,
         ("appended", "messages", "delivered", "committed", "rolled_back", "checked", "discarded",
-         "sent_back", "dead_lettered", "redriven", "rolled", "revived", "archived"),
+         "sent_back", "dead_lettered", "redriven", "hurried", "rolled", "revived", "archived"),
     ),
     # A mirror and a sync dispatch the messages that they append.
     QUEUES_GREW.name: (QUEUES, ("queue_entries", "messages", "archived")),
