@@ -61,6 +61,7 @@ from commitlake.schemas import (
     CUTS,
     DERIVED,
     ERASURES,
+    FINISHED_AHEAD,
     IN_FLIGHT,
     MESSAGE_INDEX,
     OFFSET_HISTORY,
@@ -78,7 +79,8 @@ from commitlake.schemas import (
 # Tables that refer to commit log rows. Pinning them before the log ensures that the backup has those rows. The
 # offsets precede `skips` and `offset_history`, without whose rows a message that a group passed would count as consumed.
 REFER_TO_LOG = (
-    ERASURES, REMAINDERS, PROGRESS, *DERIVED, CONSUMER_OFFSETS, IN_FLIGHT, SKIPS, OFFSET_HISTORY, QUEUE_BOUNDS,
+    ERASURES, REMAINDERS, PROGRESS, *DERIVED, CONSUMER_OFFSETS, IN_FLIGHT, FINISHED_AHEAD, SKIPS, OFFSET_HISTORY,
+    QUEUE_BOUNDS,
 )  # fmt: skip
 # Copying is I/O-bound, so this does not depend on the number of cores.
 COPY_THREADS = 8

@@ -1,6 +1,6 @@
 """Advance the log start offset and delete the expired segments.
 
-1. Re-append the segments' pending messages.
+1. Re-append the segments' pending messages, and then the cancellations that are still needed.
 2. Commit the new log and queue start offsets to `queue_bounds`. From here on the segments count as expired.
 3. Drop their partitions from the log, without reading or writing data files. The commit takes a transaction version, so
    concurrently planned appends conflict.
@@ -22,10 +22,14 @@ from commitlake.pipelines.maintenance.recovery.truncation import (
     is_append_only,
     set_append_only,
 )
+from commitlake.pipelines.maintenance.retention.cancellations import (
+    first_needed_cancellation,
+    roll_cancellations,
+)
+from commitlake.pipelines.maintenance.retention.consumption import plan_expire_consumption
 from commitlake.pipelines.maintenance.retention.losses import GroupLosses, describe_losses, group_losses
 from commitlake.pipelines.maintenance.retention.pending import count_pending, next_pending, plan_reappends
 from commitlake.pipelines.maintenance.retention.policy import (
-    HOUR_MS,
     ExpiryCandidates,
     Retention,
     expiring,
@@ -57,14 +61,11 @@ from commitlake.schemas import (
     QUEUE_BOUNDS,
     Table,
 )
-from commitlake.schemas.failures import FAILURES
 
 # A partly expired sorted run above this size is rewritten only once MIN_EXPIRED_SHARE of it has expired. Otherwise one that
 # spans many days would be rewritten daily. Readers skip the expired rows in the meantime.
 LARGE_RUN_ROWS = 32_000_000
 MIN_EXPIRED_SHARE = 0.25
-# A failure is recorded at about the store time of its retry or dead letter. This margin covers clock differences.
-FAILURE_MARGIN_MS = 24 * HOUR_MS
 
 
 @dataclass(frozen=True)
@@ -89,28 +90,39 @@ def expire(
     If `retention` is None, only the latter is done. `after_deletion` is called once segments have left the log,
     before the derived tables are rewritten.
     """
-    store, rolled = context.store, 0
-    if retention is not None:
-        parts = commit_in_parts(
-            context.commit,
-            lambda snapshot, _: plan_expiry(snapshot, context.now_ms, retention, context.run_id),
-            ("rolled",),
-        )
-        rolled = parts["rolled"]
-        _report_retained(context, parts["candidates"])
+    store = context.store
+    rolled = 0 if retention is None else _advance_log_start(context, retention)
     snapshot = store.snapshot()
     segments, expired = 0, expired_segments(snapshot)
     losses = _report_losses(context, snapshot, expired, dry_run=False)
     if expired:
-        segments = commit_log_deletion(store, plan_delete_segments).result["segments"]
+        while (deleted := commit_log_deletion(store, plan_delete_segments).result)["has_cancellations"]:
+            rolled += roll_cancellations(context, _log_start(store.snapshot()))
+        segments = deleted["segments"]
         context.wrote = True
         after_deletion()
-        context.commit(_plan_expire_failures)
+        context.commit(partial(plan_expire_consumption, log_start=_log_start(snapshot)))
     elif not is_append_only(snapshot):
         set_append_only(store, True)  # an interrupted run left it disabled
     for table in DERIVED:
         context.commit(partial(plan_delete_derived, table=table))
     return ExpiryOutcome(segments, rolled, losses)
+
+
+def _advance_log_start(context: JobContext, retention: Retention) -> int:
+    """Re-append the records that must stay, and commit the new start offsets. Return the number of those records."""
+    rolled = 0
+    while True:
+        parts = commit_in_parts(
+            context.commit,
+            lambda snapshot, _: plan_expiry(snapshot, context.now_ms, retention, context.run_id),
+            ("rolled",),
+        )
+        rolled += parts["rolled"]
+        if not parts["has_cancellations"]:
+            _report_retained(context, parts["candidates"])
+            return rolled
+        rolled += roll_cancellations(context, parts["candidates"].log_start)
 
 
 def would_expire(context: JobContext, retention: Retention | None) -> ExpiryOutcome:
@@ -165,24 +177,10 @@ def _report_losses(
     return losses
 
 
-def _plan_expire_failures(snapshot: Snapshot) -> Plan:
-    """Plan deleting recorded consumer errors once retention has deleted both the message and its retry or dead letter."""
-    if snapshot.is_empty(FAILURES) or is_slave(snapshot):  # a slave receives its master's deletions
-        return Plan()
-    log_start = _log_start(snapshot)
-    first_segment = snapshot.read(COMMITLOG).where(F.col("segment") == log_start)
-    oldest_ms = first_segment.agg(F.min("store_timestamp")).collect()[0][0] or 0
-    is_expired = between("source_offset", last=log_start - 1) & between(
-        "failed_ms", last=oldest_ms - FAILURE_MARGIN_MS - 1
-    )
-    if snapshot.read(FAILURES, is_expired).isEmpty():
-        return Plan()
-    return Plan((snapshot.replace(FAILURES, [], is_expired),))
-
-
 class ExpiryStep(TypedDict):
     rolled: int
     more: bool
+    has_cancellations: bool
     candidates: ExpiryCandidates
 
 
@@ -191,10 +189,11 @@ def plan_expiry(snapshot: Snapshot, now_ms: int, retention: Retention, run_id: s
 
     Scheduled messages and open transactions are re-appended in batches. Then the log start offset advances.
 
-    The result has `rolled` (messages re-appended), `more` (whether to plan again) and `candidates`.
+    The result has `rolled` (messages re-appended), `more` (whether to plan again) and `candidates`. With
+    `has_cancellations`, nothing is planned until `roll_cancellations` has run.
     """
     found = _expiring(snapshot, now_ms, retention)
-    result: ExpiryStep = {"rolled": 0, "more": False, "candidates": found}
+    result: ExpiryStep = {"rolled": 0, "more": False, "has_cancellations": False, "candidates": found}
     log_offsets = read_log_offsets(snapshot)
     if not found.segments or found.log_start <= log_offsets.min_offset:
         return Plan((), result)
@@ -205,6 +204,8 @@ def plan_expiry(snapshot: Snapshot, now_ms: int, retention: Retention, run_id: s
         return Plan(
             reappends.writes, {**result, "rolled": sum(reappends.rows_by_purpose.values()), "more": True}
         )
+    if first_needed_cancellation(snapshot, found.log_start) is not None:
+        return Plan((), {**result, "has_cancellations": True})
     later = replace(
         log_offsets,
         min_offset=found.log_start,
@@ -225,11 +226,20 @@ def _expiring(snapshot: Snapshot, now_ms: int, retention: Retention) -> ExpiryCa
     # Slaves and mirrors cannot append, so they wait until their source has settled the pending messages.
     segment_bytes = snapshot.store.settings.segment_bytes
     while found.segments:
-        pending = next_pending(snapshot, found.segments[-1].start + segment_bytes, 1, now_ms)
-        if not pending.num_rows:
+        end = found.segments[-1].start + segment_bytes
+        pending = next_pending(snapshot, end, 1, now_ms)
+        first = (
+            pending["source_offset"][0].as_py()
+            if pending.num_rows
+            else first_needed_cancellation(snapshot, end)
+        )
+        if first is None:
             break
-        start = pending.column("source_offset")[0].as_py() // segment_bytes * segment_bytes
-        reason = f"segment {start} is retained: a replica or mirror cannot re-append its pending messages"
+        start, kind = (
+            first - first % segment_bytes,
+            "pending messages" if pending.num_rows else "cancellations",
+        )
+        reason = f"segment {start} is retained: a replica or mirror cannot re-append its {kind}"
         found = ExpiryCandidates(tuple(each for each in found.segments if each.start < start), start, reason)
     return found
 
@@ -276,18 +286,25 @@ def _log_start(snapshot: Snapshot) -> int:
 
 class DeletedSegments(TypedDict):
     segments: int
+    has_cancellations: bool
 
 
 def plan_delete_segments(snapshot: Snapshot) -> Plan[DeletedSegments]:
-    """Plan dropping the partitions of expired segments from the log."""
+    """Plan dropping the partitions of expired segments from the log.
+
+    A cancelled message may have been retried or redriven since the log start offset advanced. The result then
+    `has_cancellations`, as that of `plan_expiry` does.
+    """
     segments = expired_segments(snapshot)
     if not segments:
-        return Plan(result={"segments": 0})
+        return Plan(result={"segments": 0, "has_cancellations": False})
+    if not is_slave(snapshot) and first_needed_cancellation(snapshot, _log_start(snapshot)) is not None:
+        return Plan(result={"segments": 0, "has_cancellations": True})
     expect_last_append_intact(
         snapshot
     )  # only the last commit is verified, so this one would hide a damaged append
     write = snapshot.replace(COMMITLOG, [], between("segment", last=_log_start(snapshot) - 1))
-    return Plan((write,), {"segments": len(segments)})
+    return Plan((write,), {"segments": len(segments), "has_cancellations": False})
 
 
 def plan_delete_derived(snapshot: Snapshot, table: Table) -> Plan:

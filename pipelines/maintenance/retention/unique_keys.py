@@ -14,7 +14,7 @@ from commitlake.pipelines.errors import Command
 from commitlake.pipelines.messaging.delay.settled import delivery_columns
 from commitlake.pipelines.messaging.unique.keys import real_topic
 from commitlake.pipelines.storage.log.claims import unclaimed
-from commitlake.pipelines.storage.log.park import parked_rows
+from commitlake.pipelines.storage.log.park import is_withdrawn, parked_rows
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.metadata.unique_windows import OFF, Windows, format_window, unique_windows
 from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC
@@ -67,7 +67,15 @@ def first_held_keys(
         .where(has_content())
         .select("segment", real_topic().alias("real_topic"), F.col("store_timestamp").alias("start_ms"))
     )
-    is_timer = (F.col("kind") == "timer") & F.col("cancels").isNull() & F.col("real_topic").isin(*windows)
+    # A cancellation that came before its message names its own key, and holds it.
+    is_hold = (F.col("cancels") == F.concat("real_topic", F.lit("+"), "unique_key")) & is_withdrawn(
+        F.col("due_ms")
+    )
+    is_timer = (
+        (F.col("kind") == "timer")
+        & (F.col("cancels").isNull() | is_hold)
+        & F.col("real_topic").isin(*windows)
+    )
     timers = parked_rows(
         snapshot,
         is_timer & F.col("segment").between(first_segment, last_segment),

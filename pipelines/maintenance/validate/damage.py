@@ -38,6 +38,7 @@ from commitlake.pipelines.maintenance.recovery.foreign_changes import (
     accept_foreign_change,
     undo_foreign_change,
 )
+from commitlake.pipelines.maintenance.recovery.rewind import REWOUND_TABLES
 from commitlake.pipelines.maintenance.validate.damaged_bounds import begin_bounds, repair_bounds
 from commitlake.pipelines.maintenance.validate.expectations import VIOLATIONS_KEPT, Finding
 from commitlake.pipelines.maintenance.validate.invariant import Invariant
@@ -49,7 +50,7 @@ from commitlake.pipelines.storage.store.holes import holes_of_log
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.row_filter import RowFilter, equal_to
-from commitlake.pipelines.storage.store.snapshot import ALL_GROUPS, Snapshot, app_id
+from commitlake.pipelines.storage.store.snapshot import ALL_GROUPS, Snapshot, app_id, with_missing_columns
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.table_commit import remove_files
 from commitlake.schemas import (
@@ -58,11 +59,11 @@ from commitlake.schemas import (
     CONSUMER_OFFSETS,
     CUT_ROWS,
     DERIVED,
-    IN_FLIGHT,
     PROGRESS,
     QUEUE_BOUNDS,
     REJECTED_MESSAGES,
     RUN_RECORDS,
+    SKIPS,
     TABLES,
     Table,
 )
@@ -73,7 +74,7 @@ WOULD_LOSE = Invariant("would_lose", "--cut-damaged would discard nothing", "inf
 LOST = Invariant("lost", "no part of the log is lost", "info")
 
 # Append-only tables with independent rows, from which a damaged file can simply be dropped.
-INDEPENDENT_ROW_TABLES = (CUT_ROWS, REJECTED_MESSAGES)
+INDEPENDENT_ROW_TABLES = (CUT_ROWS, REJECTED_MESSAGES, SKIPS)
 # Maximum number of affected queues listed in a report.
 QUEUES_NAMED = 20
 
@@ -136,7 +137,7 @@ def repair_files(
         context.commit(lambda snapshot: Plan((snapshot.replace(PROGRESS, []),)))
         context.info("progress: reset; jobs recover their position from the log")
     is_derived = any(each.table in (*DERIVED, PROGRESS) for each in (*gone, *damaged))
-    if all(each.table not in (COMMITLOG, CONSUMER_OFFSETS, IN_FLIGHT) for each in damaged):
+    if all(each.table not in (COMMITLOG, *REWOUND_TABLES) for each in damaged):
         is_derived |= rewind_to_log(context)
     if is_derived and _log_of(damaged) is None:
         dispatch(rebuild=True)
@@ -363,7 +364,7 @@ def _remove_files(store: StoreTables, table: Table, names: Sequence[str], applic
 
 def _restore(store: StoreTables, damaged: DamagedTable, before: DeltaSnapshot) -> None:
     table = damaged.table
-    rows = before.read(store.spark).select(*table.names)
+    rows = with_missing_columns(before.read(store.spark), table, table.added_columns).select(*table.names)
     if not table.partition_by:
         commit(store, lambda snapshot: Plan((snapshot.replace(table, rows),)))
         return

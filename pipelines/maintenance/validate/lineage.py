@@ -23,7 +23,7 @@ from commitlake.pipelines.storage.encodings.cancel_claims import CANCEL
 from commitlake.pipelines.storage.log.claims import MARK, SETTLE, in_spans, spans_of
 from commitlake.pipelines.storage.log.park import HAS_DUE_TIME, is_parking_topic, level_delay_ms
 from commitlake.pipelines.storage.rocketmq.imported import is_imported
-from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
+from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, RETRY_PREFIX, SCHEDULE_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.rocketmq.times import clamp_time
@@ -44,7 +44,7 @@ ORIGIN = Invariant("origin", "each re-appended message has the origin of its sou
 ONCE = Invariant("once", "each claim on a record is unique", "critical")
 CLAIM_FITS = Invariant("claim_fits", "each claim matches its record's purpose", "warning")
 SETTLES = Invariant("settles", "only parked messages are settled", "warning")
-NOT_EARLY = Invariant("not_early", "no message is delivered before it is due", "warning")
+NOT_EARLY = Invariant("not_early", "no message but a retry is delivered before it is due", "warning")
 OF_COPIES = (HAS_LINEAGE, SOURCE, ORIGIN, ONCE, CLAIM_FITS, SETTLES, NOT_EARLY)
 
 # The claims allowed for each purpose. A trailing colon marks a prefix.
@@ -191,7 +191,10 @@ def _violations(log_start: int, is_lost: Column, settings: Settings) -> dict[Inv
             ),
         ),
         NOT_EARLY: F.when(
-            purpose.isin("deliver", "hop") & F.col("source.due_ms").isNotNull(),
+            # `redrive` delivers a pending retry at once.
+            purpose.isin("deliver", "hop")
+            & F.col("source.due_ms").isNotNull()
+            & ~F.col("topic").startswith(RETRY_PREFIX),
             violation(
                 (F.col("store_timestamp") >= F.col("source.due_ms")) | _is_too_far(settings),
                 F.format_string(

@@ -25,13 +25,14 @@ from commitlake.pipelines.replication.replicate.copy_log import (
 from commitlake.pipelines.replication.replicate.erasures import exchange_erasures
 from commitlake.pipelines.replication.replicate.fence import plan_verified_fence
 from commitlake.pipelines.replication.replicate.join import expect_joins, plan_role, settings_of_slave
-from commitlake.pipelines.replication.replicate.journals import ingestion_writes, plan_failures
+from commitlake.pipelines.replication.replicate.journals import ingestion_writes, plan_outcomes
 from commitlake.pipelines.replication.replicate.master import Master, open_master
 from commitlake.pipelines.replication.replicate.master_settings import record_master_settings
 from commitlake.pipelines.replication.replicate.metadata import (
     offset_planners,
     plan_epochs,
     plan_metadata,
+    plan_offset_history,
     plan_unsubscribed,
 )
 from commitlake.pipelines.replication.replicate.truncate import (
@@ -52,6 +53,7 @@ from commitlake.pipelines.storage.store.role import follows, is_slave, master_of
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.threads import spark_thread_pool
+from commitlake.schemas import FAILURES, SKIPS
 
 
 @dataclass(frozen=True)
@@ -194,7 +196,10 @@ def copy_master(context: JobContext, master: Master, from_last_file: bool) -> Ma
             ("copied",),
             after_each=count,
         )
-    context.commit(partial(plan_failures, master=master))
+    # Before the offsets, or a message that a group has left out or passed over would count as consumed.
+    for table in (FAILURES, SKIPS):
+        context.commit(partial(plan_outcomes, master=master, table=table))
+    context.commit(partial(plan_offset_history, master=master))
     for planner in offset_planners(slave.snapshot(), master):
         context.commit(planner)
     return result

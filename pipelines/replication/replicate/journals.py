@@ -1,14 +1,15 @@
-"""Replicate the tables that annotate the log: `ingestions` and `failures`. Both can be too large for the driver.
+"""Replicate the tables that annotate the log: `ingestions`, `failures` and `skips`. They can be too large for the driver.
 
-Both also grow with the store's age. A slave's table therefore records the version of the master's that it equals, and a run
+They also grow with the store's age. A slave's table therefore records the version of the master's that it equals, and a run
 copies only the files that were appended since. After any other change on either side, it compares all rows.
 """
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 
-from pyspark.sql import DataFrame
+from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
@@ -18,8 +19,7 @@ from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_o
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.row_filter import EVERY_ROW, RowFilter, between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.schemas import ARCHIVE_POSITIONS, PUBLISH_POSITIONS, Table
-from commitlake.schemas.failures import FAILURES
+from commitlake.schemas import ARCHIVE_POSITIONS, CONSUMER_OFFSETS, PUBLISH_POSITIONS, SKIPS, Table
 from commitlake.schemas.ingestions import INGESTIONS
 
 # Delta application ids: the master's version of the table, and a hash that shows whether that record still holds.
@@ -38,18 +38,41 @@ def ingestion_writes(snapshot: Snapshot, master: Master) -> tuple[Write, ...]:
     return tuple(write for table in tables for write in _synchronize(snapshot, master, table, EVERY_ROW))
 
 
-def plan_failures(snapshot: Snapshot, master: Master) -> Plan:
-    """Plan copying the recorded consumer errors (`failures`) for the messages that the slave has replicated.
+def plan_outcomes(snapshot: Snapshot, master: Master, table: Table) -> Plan:
+    """Plan copying the rows of `failures` or `skips` for the messages that the slave has replicated.
 
-    Errors of later messages are left out, because a failover could give their offsets to different messages.
+    Rows of later messages are left out, because a failover could give their offsets to different messages.
     """
-    log_end = read_unverified_log_offsets(snapshot).next_offset
-    writes = _synchronize(snapshot, master, FAILURES, between("source_offset", None, log_end - 1))
+    wanted = between("source_offset", None, read_unverified_log_offsets(snapshot).next_offset - 1)
+    writes = _synchronize(snapshot, master, table, wanted, partial(_is_own_outcome, snapshot, master, table))
     return Plan(writes, follows_master=master.uri)
 
 
-def _synchronize(snapshot: Snapshot, master: Master, table: Table, wanted: RowFilter) -> tuple[Write, ...]:
-    """Return the write, if any, that makes the slave's table equal to the wanted rows of the master's."""
+def _is_own_outcome(snapshot: Snapshot, master: Master, table: Table) -> Column:
+    """Match the rows of consumers that read only on the slave, and the skips that have expired only on the master."""
+    names, offset = [name for name in ("group", "client_id") if name in table.names], F.col("source_offset")
+    own, masters = (
+        {" ".join(row[name] for name in names) for row in each.rows(CONSUMER_OFFSETS)}
+        for each in (snapshot, master.snapshot)
+    )
+    is_own = F.concat_ws(" ", *names).isin(*(own - masters))
+    if table is SKIPS:  # unlike an old error, a skip cannot quote a message that the master has erased
+        is_own |= offset < master.log_offsets.min_offset
+    return is_own & (offset >= read_unverified_log_offsets(snapshot).min_offset)
+
+
+def _synchronize(
+    snapshot: Snapshot,
+    master: Master,
+    table: Table,
+    wanted: RowFilter,
+    is_kept: Callable[[], Column] = lambda: F.lit(False),
+) -> tuple[Write, ...]:
+    """Return the write, if any, that makes the slave's table equal to the wanted rows of the master's.
+
+    Args:
+        is_kept: Matches the slave's rows that stay although the master lacks them.
+    """
     # Pin the slave before reading the master afresh, so that a slow run cannot overwrite a concurrent run's newer rows.
     is_empty = snapshot.is_empty(table)
     source = master.store.snapshot()
@@ -61,22 +84,26 @@ def _synchronize(snapshot: Snapshot, master: Master, table: Table, wanted: RowFi
             return ()
         if (rows := _read(source, table, files)) is not None:
             return (_with_source_version(snapshot.append(table, rows), source, version),)
-    return _compared(snapshot, source, table, wanted)
+    return _compared(snapshot, source, table, wanted, is_kept())
 
 
-def _compared(snapshot: Snapshot, source: Snapshot, table: Table, wanted: RowFilter) -> tuple[Write, ...]:
+def _compared(
+    snapshot: Snapshot, source: Snapshot, table: Table, wanted: RowFilter, is_kept: Column
+) -> tuple[Write, ...]:
     own, theirs, is_wanted = snapshot.read(table), source.read(table), wanted.condition().eqNullSafe(True)
     sides = theirs.withColumn("side", is_wanted.cast("int")).unionByName(own.withColumn("side", F.lit(-1)))
     balance = sides.groupBy(*table.names).agg(
         F.sum("side").alias("balance"), F.bool_or(F.col("side") == 0).alias("is_left_out")
     )
     missing, surplus, left_out = balance.agg(
-        F.count_if(F.col("balance") > 0), F.count_if(F.col("balance") < 0), F.count_if("is_left_out")
+        F.count_if(F.col("balance") > 0),
+        F.count_if((F.col("balance") < 0) & ~is_kept),
+        F.count_if("is_left_out"),
     ).collect()[0]
     rows = theirs.where(is_wanted)
     # A surplus follows retention on the master, or a failover.
     write = (
-        snapshot.replace(table, rows)
+        snapshot.replace(table, rows.unionByName(own.where(is_kept).exceptAll(rows)))
         if surplus
         else snapshot.append(table, rows.exceptAll(own) if missing else [])
     )

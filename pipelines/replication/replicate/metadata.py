@@ -3,16 +3,18 @@
 Topics, groups, subscriptions, filter classes, body schemas and import watermarks (`floors`) are replaced by the master's,
 including deletions. Consumer offsets are overwritten but never deleted, as in RocketMQ, so a group that reads from both
 stores is reset to its position on the master. The exceptions are the offsets of an unsubscribed topic, and the positions per
-topic in a retry queue. `in_flight` is replaced too, so that holds and orderly attempts survive a failover. Delivery progress
-is part of the log. For settings, see master_settings.py.
+topic in a retry queue. `offset_history` follows the offsets. `in_flight` and `finished_ahead` are replaced too, so that
+holds and orderly attempts survive a failover. Delivery progress is part of the log. For settings, see master_settings.py.
 """
 
 from collections.abc import Mapping, Sequence
 from functools import partial
+from operator import attrgetter
 from typing import Any
 
 from pyspark.sql import Row
 
+from commitlake.pipelines.maintenance.retention.consumption import retained_history
 from commitlake.pipelines.messaging.consume.offsets.committed import keyed_write
 from commitlake.pipelines.replication.replicate.master import Master
 from commitlake.pipelines.storage.encodings.retry_positions import is_position_row
@@ -26,8 +28,10 @@ from commitlake.schemas import (
     CONSUMER_OFFSETS,
     EPOCHS,
     FILTER_CLASSES,
+    FINISHED_AHEAD,
     FLOORS,
     IN_FLIGHT,
+    OFFSET_HISTORY,
     SUBSCRIPTION_GROUPS,
     SUBSCRIPTIONS,
     TOPICS,
@@ -121,26 +125,48 @@ def plan_unsubscribed(snapshot: Snapshot, master: Master) -> Plan:
     return Plan(tuple(writes), follows_master=master.uri)
 
 
-def _replicated_in_flight(snapshot: Snapshot, master: Master) -> set[Row]:
-    """Return the master's rows of `in_flight` for the messages that the slave has."""
+def plan_offset_history(snapshot: Snapshot, master: Master) -> Plan:
+    """Plan copying the master's `offset_history`.
+
+    The slave keeps its rows for the queues that a group reads only here, and those that have expired only on the master.
+    """
+    own, masters = snapshot.rows(OFFSET_HISTORY), master.snapshot.rows(OFFSET_HISTORY)
+    if not (own or masters):
+        return Plan()
+    queue = attrgetter("group", "topic", "queue_id")
+    local = {*map(queue, snapshot.rows(CONSUMER_OFFSETS))} - {
+        *map(queue, master.snapshot.rows(CONSUMER_OFFSETS))
+    }
+    last = {queue(row): row.sequence for row in sorted(masters, key=attrgetter("sequence"))}
+    kept = [row for row in own if queue(row) in local or row.sequence < last.get(queue(row), 0)]
+    merged = {(queue(row), row.sequence): row for row in (*kept, *masters)}
+    rows = retained_history(merged.values(), read_unverified_log_offsets(snapshot))
+    if set(rows) == set(own):
+        return Plan()
+    return Plan((snapshot.replace(OFFSET_HISTORY, rows),), follows_master=master.uri)
+
+
+def _replicated_rows(snapshot: Snapshot, master: Master, table: Table) -> set[Row]:
+    """Return the master's rows of `in_flight` or `finished_ahead` for the messages that the slave has."""
     ends = read_unverified_log_offsets(snapshot)
-    rows = master.snapshot.rows(IN_FLIGHT)
+    rows = master.snapshot.rows(table)
     return {row for row in rows if row.queue_offset < ends.next_of(row.topic, row.queue_id)}
 
 
-def _plan_in_flight(snapshot: Snapshot, master: Master, group: str) -> Plan:
-    rows = [tuple(row) for row in _replicated_in_flight(snapshot, master) if row.group == group]
-    write = keyed_write(snapshot, IN_FLIGHT, rows, group, None, is_first=False)
+def _plan_rows(snapshot: Snapshot, master: Master, table: Table, group: str) -> Plan:
+    rows = [tuple(row) for row in _replicated_rows(snapshot, master, table) if row.group == group]
+    write = keyed_write(snapshot, table, rows, group, None, is_first=False)
     return Plan((write,), follows_master=master.uri)
 
 
 def offset_planners(snapshot: Snapshot, master: Master) -> list[Any]:
-    """Return one planner per group whose `in_flight` differs from the master's, and one per group whose offsets do."""
-    changed = _replicated_in_flight(snapshot, master).symmetric_difference(snapshot.rows(IN_FLIGHT))
-    return [
-        partial(_plan_in_flight, master=master, group=group)
-        for group in sorted({row.group for row in changed})
-    ] + [
+    """Return a planner for each group's `in_flight`, `finished_ahead` and offsets that differ from the master's."""
+    planners = []
+    for table in (IN_FLIGHT, FINISHED_AHEAD):
+        changed = _replicated_rows(snapshot, master, table).symmetric_difference(snapshot.rows(table))
+        groups = sorted({row.group for row in changed})
+        planners += [partial(_plan_rows, master=master, table=table, group=group) for group in groups]
+    return planners + [
         partial(plan_offsets, master=master, group=group, masters=offsets)
         for group, offsets in groups_behind(snapshot, master).items()
     ]

@@ -43,7 +43,6 @@ from commitlake.pipelines.storage.store.small_tables import write_if_changed
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, CUTS, DERIVED, EPOCHS, HOLES, REPLICAS
-from commitlake.schemas.failures import FAILURES
 
 # Stored as the time of the last replication to mark a truncation that the user has not been told about. The next
 # successful run overwrites it.
@@ -132,7 +131,6 @@ def _truncate_at(store: StoreTables, offset: int, master: Master | None) -> None
     )
     commit(store, lambda snapshot: _plan_epochs(snapshot, offset))
     commit(store, lambda snapshot: _plan_holes(snapshot, offset))
-    commit(store, lambda snapshot: _plan_failures(snapshot, offset))
     commit_log_deletion(store, lambda snapshot: _plan_truncation(snapshot, offset))
     # If another commit took the version, the bounds stopped blocking and a dispatch may have run in between.
     commit(store, partial(plan_invalidate_progress, tables=DERIVED))
@@ -256,13 +254,6 @@ def _plan_holes(snapshot: Snapshot, offset: int) -> Plan:
         return Plan()
     kept = holes_before(snapshot, offset)
     return Plan() if kept is None else Plan((snapshot.replace(HOLES, kept),))
-
-
-def _plan_failures(snapshot: Snapshot, offset: int) -> Plan:
-    """Plan deleting the consumer errors recorded for truncated messages, whose offsets new messages will reuse."""
-    if snapshot.is_empty(FAILURES) or pending_truncation(snapshot) != offset:
-        return Plan()
-    return Plan((snapshot.replace(FAILURES, [], between("source_offset", offset)),))
 
 
 def _plan_truncation(snapshot: Snapshot, offset: int) -> Plan:
