@@ -12,7 +12,7 @@ The task also succeeds while the group is paused, or held by `RetryLater`.
 
 from airflow.sdk import DAG
 
-from commitlake_jobs import EVERY_DAG, LOG_GREW, SHARED_PARAMS, Job, given, text
+from commitlake_jobs import EVERY_DAG, LOG_GREW, SHARED_PARAMS, Job, given, is_true, text
 
 with DAG(
     dag_id="consume",
@@ -30,6 +30,8 @@ with DAG(
         ),
         "max_messages": text("Maximum number of messages to deliver.", pattern="^[0-9]*$"),
         "max_rate": text("Maximum messages per second.", pattern="^[0-9.]*$"),
+        "max_age": text("Skip a message this long after it first fell due, such as 1h."),
+        "newest_only": text("true to skip a message if a newer one has the same keys."),
         "retry_delays": text("The delay before each retry, such as 1m,5m,30m."),
     },
     **EVERY_DAG,
@@ -44,7 +46,9 @@ with DAG(
             "--filter": given("filter"),
             "--max-messages": given("max_messages"),
             "--max-rate": given("max_rate"),
+            "--max-age": given("max_age"),
             "--retry-delays": given("retry_delays"),
         },
+        flags={"--newest-only": is_true(given("newest_only"))},
         outlets=[LOG_GREW],
     )

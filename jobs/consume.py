@@ -23,7 +23,7 @@ from commitlake.pipelines.workflows.cycle.consuming import ConsumerRounds
         "Listener calls": "batch_size consume_timeout max_reconsume_times retry_delays "
         "suspend_current_queue_time_millis hook trace",
         "Where to start": "from_ timestamp read_from replica",
-        "Limits": "max_rate max_messages max_bytes max_seconds for_",
+        "Limits": "max_rate max_age newest_only max_messages max_bytes max_seconds for_",
         "Several clients": "rebalance model client_id clients strategy rooms config offsets_file",
         "Metrics": "metrics_port metrics_host",
     }
@@ -80,6 +80,15 @@ def consume(
     max_rate: Annotated[
         float | None, typer.Option(help="Messages per second for the whole group, including retries.")
     ] = None,
+    max_age: Annotated[
+        str | None,
+        typer.Option(
+            metavar="DURATION", help="Skip a message this long after it first fell due, such as 1h."
+        ),
+    ] = None,
+    newest_only: Annotated[
+        bool, typer.Option("--newest-only", help="Skip a message if a newer one has the same keys.")
+    ] = False,
     batch_size: Annotated[
         int, typer.Option(min=1, help="Maximum messages per call. Above 1, the listener takes a list.")
     ] = 1,
@@ -197,6 +206,8 @@ def consume(
         max_bytes=max_bytes,
         max_seconds=max_seconds,
         max_rate=max_rate,
+        max_age=max_age,
+        newest_only=newest_only,
         retry_delays=retry_delays,
         batch_size=batch_size,
         consume_threads=consume_threads,

@@ -58,6 +58,8 @@ class ConsumerArguments:
     max_bytes: int | None = None
     max_seconds: float | None = None
     max_rate: float | None = None
+    max_age: str | None = None
+    newest_only: bool = False
     batch_size: int = 1
     consume_threads: int = 1
     orderly: bool | None = None
@@ -148,10 +150,17 @@ class ConsumerArguments:
             suspend_ms,
             self.max_rate,
             () if self.retry_delays is None else _parse_delays_ms(self.retry_delays),
+            None if self.max_age is None else _parse_max_age_ms(self.max_age),
+            self.newest_only,
         )
 
     def expect_no_conflict(self) -> None:
-        """Raise BadInput if `max_rate`, `offsets_file` or `trace` contradicts another argument."""
+        """Raise BadInput if `max_rate`, `newest_only`, `offsets_file` or `trace` contradicts another argument."""
+        if self.newest_only and (self.rebalance or (self.clients and not self.is_broadcasting)):
+            raise conflict(
+                "--newest-only cannot be combined with --rebalance or --clients, because messages with the same keys can be "
+                "in different queues, and their calls must not overlap. Run one instance; a second one is its standby."
+            )
         if self.max_rate is not None and self.is_broadcasting and not self.clients:
             raise conflict(
                 "--max-rate limits the whole group, so --model broadcasting needs --clients with the names of all its "
@@ -178,6 +187,12 @@ def _expect_rate(max_rate: float, batch_size: int) -> None:
             f"--batch-size is {batch_size}, so one call could exceed --max-rate {max_rate:g} by more than a tenth. Lower "
             f"--batch-size to {max(int(max_rate / 10), 1)}, or raise --max-rate to {10 * batch_size}."
         )
+
+
+def _parse_max_age_ms(max_age: str) -> int:
+    if not (max_age_ms := parse_duration_ms(str(max_age), name="--max-age")):
+        raise BadInput(f"--max-age is {max_age!r}; expected at least 1ms, such as 1h.", code="INVALID_OPTION")
+    return max_age_ms
 
 
 def _parse_delays_ms(delays: str | Sequence[str]) -> tuple[int, ...]:

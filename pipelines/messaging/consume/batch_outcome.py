@@ -258,6 +258,7 @@ class ConsumeCounts:
         repeated_tasks: Listener tasks that Spark ran more than once.
         isolated: Messages that were delivered again to find the one that had ended their process.
         sent_back: The number of failed messages that were retried, dead-lettered or dropped.
+        skips: The number of messages that were left out, by `SkipReason`.
         errors: Exceptions, timeouts and missing statuses, by text.
     """
 
@@ -270,6 +271,7 @@ class ConsumeCounts:
     repeated_tasks: int = 0
     isolated: int = 0
     sent_back: Counter[str] = field(default_factory=Counter)
+    skips: Counter[str] = field(default_factory=Counter)
     errors: Counter[str] = field(default_factory=Counter)
 
     def add_calls(self, outcome: BatchOutcome) -> None:
@@ -310,7 +312,7 @@ class ConsumeCounts:
     def warnings(self) -> dict[str, str]:
         """Describe the messages that the run has skipped or may have delivered twice, by the name of their count."""
         texts = {
-            "not_retried": f"Skipped {plural(self.not_retried, 'failed message')}, because broadcasting has no retries. "
+            "not_retried": f"Dropped {plural(self.not_retried, 'failed message')}, because broadcasting has no retries. "
             "`commitlake reset_offsets` rewinds the group to them.",
             "timed_out": f"The listener timed out on {plural(self.timed_out, 'message')}. Such a call counts as failed but "
             "may still complete, so a retry can repeat its effects. Raise --consume-timeout if the listener is just slow.",

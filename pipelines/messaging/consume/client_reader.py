@@ -23,6 +23,8 @@ from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.retries.send_back_failures import send_back_failures
 from commitlake.pipelines.messaging.consume.run import ConsumerRun
+from commitlake.pipelines.messaging.consume.skipping.clearance import Clearance
+from commitlake.pipelines.messaging.consume.skipping.skipper import Skipper
 from commitlake.pipelines.messaging.retry.backoff import with_backoff
 from commitlake.pipelines.reading.filter.class_filters import ClassFilter
 from commitlake.pipelines.reading.query.holds import read_hold_end_ms
@@ -57,6 +59,9 @@ class ClientReader:
         self._selection = client.selection
         self._offsets = offsets
         self._class_filter = class_filter
+        self._skipper = Skipper(run, offsets)
+        # Of the messages that were fetched last.
+        self._clearance = Clearance(0)
         self._lock_name = client.lock_name
         self._shared = {queue for queue in client.queues if client.selection.origin_in(queue[0]) is not None}
         queues = [
@@ -85,6 +90,8 @@ class ClientReader:
     ) -> FetchBatch | None:
         """Select up to `entries` queue entries and `max_bytes`, within the run's limits. None if those allow no message.
 
+        The messages that the group skips are recorded and left out, and do not count towards the limits.
+
         Args:
             delivered: Offsets to leave out.
         """
@@ -100,19 +107,22 @@ class ClientReader:
         run.tags.expect_intended(position.source, self._selection.subscription)
         messages, size_bytes = run.remaining()
         has_retries = any(starts[queue] < ends[queue] for queue in self._shared & starts.keys())
-        # With a filter or among other topics' retries, the entries needed for `messages` are unknown.
-        if messages is not None and self._selection.is_all and not has_retries:
+        # With a filter, skips or other topics' retries, the entries needed for `messages` are unknown.
+        if messages is not None and self._selection.is_all and not has_retries and not run.skips.has_any:
             entries = min(entries, messages)
         batch = fetch(next_ranges(starts, ends, generations, entries))
         while batch.size_bytes > max_bytes and (entries := sum(each.messages for each in batch.ranges)) > 1:
             entries = int(entries * _BYTES_AIMED_AT * max_bytes / batch.size_bytes)
             batch = fetch(next_ranges(starts, ends, generations, max(entries, 1)))
+        skipped = self._skipper.decide(batch)
+        self._clearance = skipped.clearance
+        batch = batch.without(skipped.offsets)
         if messages is None and size_bytes is None:
             return batch
         limited, limited_bytes = limit_ranges(batch, messages, size_bytes)
         if size_bytes is not None and limited_bytes > size_bytes and run.taken_messages:
             return None  # only a run's first message may exceed --max-bytes
-        return batch if limited == batch.ranges else fetch(limited)
+        return batch if limited == batch.ranges else fetch(limited).without(skipped.offsets)
 
     def _known_extent(self, ranges: Sequence[QueueRange], max_bytes: float) -> Extent | None:
         """Return an extent of the ranges that has at most `max_bytes`, if that is cheaper than the exact one."""
@@ -137,11 +147,10 @@ class ClientReader:
         run, tally, failed, staged = self._run, self._run.tally, outcome.unsuspended, outcome.staged
         if not failed.num_rows and not staged.count:
             return
-        if run.sends_back:
-            tally.counts.sent_back.update(
-                send_back_failures(run, self._selection.subscription.topic, outcome, ranges)
-            )
-        else:
+        tally.counts.sent_back.update(
+            send_back_failures(run, self._selection.subscription.topic, outcome, ranges)
+        )
+        if not run.sends_back:
             tally.counts.not_retried += failed.num_rows + staged.count
             tally.log.kept(pa.concat_tables([failed, staged.sample]))
             tally.log.count_unnamed(staged.count - staged.sample.num_rows)

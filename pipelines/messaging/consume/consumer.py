@@ -17,6 +17,8 @@ from commitlake.pipelines.messaging.consume.retries.survey import (
 )
 from commitlake.pipelines.messaging.consume.run import ConsumerRun, PollLimits, Tally
 from commitlake.pipelines.messaging.consume.share import AssignedQueues, QueueShare
+from commitlake.pipelines.messaging.consume.skipping.max_age import plan_max_age
+from commitlake.pipelines.messaging.consume.skipping.recorded import RecordedSkips
 from commitlake.pipelines.messaging.consume.source import ReplicaChoice
 from commitlake.pipelines.messaging.consume.subscriptions.joining import JOINING, GroupMembership
 from commitlake.pipelines.messaging.produce.put_traces import expect_trace_topic
@@ -48,6 +50,7 @@ class Consumer:
         self._tail = tail
         self._replicas = ReplicaChoice(context, share.member.arguments, on_failover=share.forget)
         self._flow = Flow()
+        self._skips = RecordedSkips(share.member.group, share.member.client.offsets_id)
         self._clients: Sequence[ClientQueues] = ()
         self._waiting = 0, 0  # the result's `queues_left` and `awaiting_dispatch`
         self._is_paused = False
@@ -73,7 +76,7 @@ class Consumer:
             return
         membership, run = self._resolve(snapshot, limits)
         assigned = self._assign(snapshot, membership, run, source)
-        if not self._join(membership, assigned):
+        if not self._join(membership, run, assigned):
             return
         undispatched = self._count_undispatched(assigned)
         assigned = self._add_retries(membership, assigned)
@@ -120,6 +123,7 @@ class Consumer:
             trace=arguments.trace,
             locks=self._share.locks_for(calls.orderly),
             tags=member.tags,
+            skips=self._skips,
             poll=self._share.limit_poll(limits),
             tail=self._tail,
             flow=self._flow,
@@ -141,13 +145,17 @@ class Consumer:
         trackers = [*map(self._share.tracker_of, clients)]
         return AssignedQueues.locate(self._context.store.snapshot(), selections, trackers)
 
-    def _join(self, membership: GroupMembership, assigned: AssignedQueues) -> bool:
+    def _join(self, membership: GroupMembership, run: ConsumerRun, assigned: AssignedQueues) -> bool:
         """Store the group and filter, and lease a running instance's queues. Return False if another filter is in use."""
         with nullcontext() if self._member.has_joined else JOINING:
             if not self._share.enter(assigned):
                 self._waiting = len(assigned.unread), 0
                 return False
+            had_joined = self._member.has_joined
             self._member.join(assigned.snapshot, membership)
+            if self._member.has_joined and not had_joined:
+                limit = (self._member.group, membership.topics, run.options.max_age_ms)
+                self._context.commit(lambda snapshot: plan_max_age(snapshot, *limit))
         if self._warns_of_stored_filter:
             self._member.warn_if_replaced(assigned.snapshot, membership)
         return True
@@ -189,6 +197,8 @@ class Consumer:
     def _read(self, run: ConsumerRun, membership: GroupMembership, trackers: Sequence[OffsetTracker]) -> None:
         """Fetch and filter the messages, and call the listener. A long read also commits as it goes."""
         run.follows_filter = self._member.has_joined
+        store, locks = self._context.store, self._share.locks
+        self._skips.follow(store.snapshot(), (store.uri, locks.lease, locks.held))
         self.delivery.read(run, trackers, membership.class_filters)
 
     def _commit(self, run: ConsumerRun, trackers: Sequence[OffsetTracker]) -> None:

@@ -34,6 +34,8 @@ def consume(
     max_bytes: int | None = None,
     max_seconds: float | None = None,
     max_rate: float | None = None,
+    max_age: str | None = None,
+    newest_only: bool = False,
     batch_size: int = 1,
     consume_threads: int = 1,
     orderly: bool | None = None,
@@ -80,6 +82,11 @@ def consume(
         max_seconds: Stop starting listener calls after about this long.
         max_rate: The most messages per second, including retries, across the group's threads, processes, tasks and
             instances. Each instance gets a part in proportion to its queues. `batch_size` may be up to a tenth of it.
+        max_age: Skip a message once this long has passed since it first fell due, such as "1h", also between its
+            retries. A redrive restarts the age.
+        newest_only: Skip a message if the topic has a newer one with the same set of `keys` that passes the filter and is
+            not cancelled or erased. Newer means first due later. Calls for the same keys never overlap, so one
+            instance reads all queues. Messages without keys are exempt.
         batch_size: Maximum messages per call. Above 1, the listener takes a list.
         consume_threads: Concurrent listener calls per process. Orderly consumption uses at most one per queue.
         orderly: Deliver each queue in order, and block it at a failed message. Default: the group's configuration.

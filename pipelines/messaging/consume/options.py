@@ -132,6 +132,8 @@ class CallOptions:
         suspend_ms: The pause of an orderly queue after a failure.
         max_rate: The messages per second of the whole group.
         retry_delays_ms: The group's own backoff schedule, whose last delay repeats. Empty for the store's.
+        max_age_ms: How long after it first fell due a message may still be called.
+        newest_only: Skip a message if a newer one has the same keys.
     """
 
     batch_size: int = 1
@@ -142,6 +144,8 @@ class CallOptions:
     suspend_ms: int = SUSPEND_MS
     max_rate: float | None = None
     retry_delays_ms: tuple[int, ...] = ()
+    max_age_ms: int | None = None
+    newest_only: bool = False
 
     @property
     def is_serial(self) -> bool:

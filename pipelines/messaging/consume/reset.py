@@ -3,7 +3,7 @@
 import os
 import shlex
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 
 from commitlake.pipelines.errors import BadInput
@@ -18,6 +18,7 @@ from commitlake.pipelines.messaging.consume.retries.waiting import (
     dead_letter_waiting,
     waiting_predicate,
 )
+from commitlake.pipelines.messaging.consume.skipping.max_age import count_too_old
 from commitlake.pipelines.messaging.retry.send_back import expect_sending_back
 from commitlake.pipelines.reading.query.offset_by_time import offset_by_time
 from commitlake.pipelines.reading.query.queues import QueueState, expect_topic, is_up_to_date, read_queues
@@ -30,7 +31,7 @@ from commitlake.pipelines.storage.rocketmq.names import (
 )
 from commitlake.pipelines.storage.store.context import JobContext, resolve_time
 from commitlake.pipelines.storage.store.leases import read_locks
-from commitlake.pipelines.storage.store.result import OperationResult
+from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, OperationResult
 from commitlake.pipelines.storage.store.role import expect_master, expect_not_mirror
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
@@ -45,11 +46,13 @@ class ResetOffsetsResult(OperationResult):
         queues: Queues whose offset was set, or would be set in a dry run.
         retries: Waiting retries of the topics that the group will still receive.
         dead_lettered: Waiting retries that became dead letters, or would in a dry run.
+        too_old: If the group last ran with `max_age`, the messages from the new offsets on that it will skip.
     """
 
     queues: int
     retries: int = 0
     dead_lettered: int = 0
+    too_old: int | None = field(default=None, metadata=OMIT_IF_NONE)
 
 
 def reset_offsets(
@@ -126,6 +129,12 @@ def reset_offsets(
             snapshot = context.store.snapshot()
         bounds = read_queues(snapshot, _queues(snapshot, topic, queue_id))
         targets = {queue: _target(snapshot, each, timestamp_ms, to_offset) for queue, each in bounds.items()}
+    if too_old := count_too_old(snapshot, group, targets, context.now_ms):
+        context.warn(
+            f"From the new offsets on, group {group} will skip {plural(too_old, 'message')} as older than its max_age. "
+            "To deliver them, raise or remove that option before the reset."
+        )
+    result = ResetOffsetsResult(len(targets), too_old=too_old)
     if offsets_file is None:
         committed = _committed(snapshot, group, {name for name, _ in targets})
         _report(context, targets, committed)
@@ -137,10 +146,8 @@ def reset_offsets(
         if clone_from is not None and clone_from != group:
             _warn_of_uncopied(context, snapshot, clone_from, group, topics)
         if dead_letter_retries:
-            return ResetOffsetsResult(
-                len(targets), dead_lettered=_dead_letter(context, group, topics, dry_run)
-            )
-        return ResetOffsetsResult(len(targets), retries=_warn_of_retries(context, group, topics))
+            return replace(result, dead_lettered=_dead_letter(context, group, topics, dry_run))
+        return replace(result, retries=_warn_of_retries(context, group, topics))
     path, broker = os.fspath(offsets_file), context.store.settings["brokerName"]
     if not (before := read_broker_offsets(path, broker)):
         raise BadInput(
@@ -153,7 +160,7 @@ def reset_offsets(
         _check_skipped(context, targets, [before], is_replay, dry_run)
     if not dry_run:
         write_broker_offsets(path, broker, targets)
-    return ResetOffsetsResult(len(targets))  # a broadcasting client has no retries
+    return result  # a broadcasting client has no retries
 
 
 def _may_be_ahead(snapshot: Snapshot, group: str, topic: str) -> bool:

@@ -3,7 +3,7 @@
 import math
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
@@ -17,6 +17,7 @@ from commitlake.pipelines.messaging.consume.options import CallOptions, RunLimit
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.queues.held import HeldQueues
 from commitlake.pipelines.messaging.consume.result import ConsumeResult
+from commitlake.pipelines.messaging.consume.skipping.recorded import RecordedSkips
 from commitlake.pipelines.messaging.consume.statistics import CallStatistics
 from commitlake.pipelines.messaging.consume.subscriptions.filter_checks import TagCheck
 from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
@@ -46,6 +47,10 @@ class Tally:
         with self._lock:
             self.counts.add_calls(outcome)
             self.statistics += outcome.statistics
+
+    def add_skips(self, by_reason: Mapping[str, int]) -> None:
+        with self._lock:
+            self.counts.skips.update(by_reason)
 
     def add_filter_errors(self, errors: Sequence[str]) -> None:
         with self._lock:
@@ -114,6 +119,7 @@ class ConsumerRun:
     trace: bool
     locks: HeldQueues | None
     tags: TagCheck
+    skips: RecordedSkips
     poll: PollLimits = PollLimits()
     tail: LogTail | None = None
     flow: Flow = field(default_factory=Flow)

@@ -57,7 +57,9 @@ class QueueShare:
         self.delivery = delivery
         self._commits: SharedCommits | None = None
         client = member.client if self.is_long_running else replace(member.client, rebalances=False)
-        self.locks = HeldQueues(context, member.group, reports_left=not client.rebalances)
+        self.locks = HeldQueues(
+            context, member.group, not client.rebalances, needs_all=member.arguments.newest_only
+        )
         self.instances = GroupInstances(context, self.locks, client, self.is_long_running, cycle_hash)
         self._trackers: list[OffsetTracker] = []
         self._is_stopping = False
@@ -115,7 +117,8 @@ class QueueShare:
         """After `track`, take the locks that a poll needs. Return the number of unread queues that other runs hold."""
         locks, unread = self.locks, assigned.unread
         # A run's part of the rate follows from its locks, so it takes those of its empty queues too.
-        locks_all = self.is_long_running or (self.member.arguments.max_rate is not None and bool(unread))
+        needs_all = self.member.arguments.max_rate is not None or self.member.arguments.newest_only
+        locks_all = self.is_long_running or (needs_all and bool(unread))
         wanted = self.instances.entries | (assigned.lock_names if locks_all else unread)
         if not wanted:
             locks.unlock()

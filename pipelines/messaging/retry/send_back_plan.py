@@ -145,14 +145,13 @@ def plan_send_back(
         StoreError: If permissions do not allow send-backs.
     """
     expect_sending_back(snapshot, group, StoreError)
-    is_few = failed.count <= (limit or FEW_COPIES)
     if group.retry_queue_nums <= 0:  # RocketMQ reports success and stores nothing (4.3-4)
-        return (_plan_few_dropped if is_few else _plan_many_dropped)(snapshot, failed, group.group, now_ms)
+        return plan_dropped(snapshot, failed, group.group, now_ms, limit)
     if (topic := read_topics(snapshot).get(retry_topic(group.group))) is not None:
         # No consumer would read a queue that the topic does not have.
         group = replace(group, retry_queue_nums=min(group.retry_queue_nums, topic.write_queue_nums))
     selection = SendBackSelection(failed, group, snapshot.store.settings)
-    if is_few:
+    if failed.count <= (limit or FEW_COPIES):
         return _plan_few(snapshot, selection, now_ms, append_id)
     selection = replace(selection, basis=failed.basis(snapshot))
     if backlog is None or backlog.selection != selection:
@@ -209,9 +208,12 @@ def _plan_of(
     return Plan((*reasons, *planned.writes), step)
 
 
-def _plan_few_dropped(
-    snapshot: Snapshot, failed: FailedMessages, group: str, now_ms: int
+def plan_dropped(
+    snapshot: Snapshot, failed: FailedMessages, group: str, now_ms: int, limit: int | None = None
 ) -> Plan[SendBackStep]:
+    """Plan to store why messages failed that get no retry. Up to `limit` of them pass through the driver."""
+    if failed.count > (limit or FEW_COPIES):
+        return _plan_many_dropped(snapshot, failed, group, now_ms)
     chosen = _collect_unsent(snapshot, failed)
     if not chosen.num_rows:
         return Plan((), _NOTHING)

@@ -41,6 +41,8 @@ RETRY_LIMIT_IS_SET = "commitlake.retry.max.times.set"
 FIRST_GENERATION = "commitlake.first.generation."
 # Followed by a topic, the attribute that records who has set the group's filter there, and whether it is confirmed.
 FILTER_NOTE = "commitlake.filter."
+# Followed by a topic, the attribute with the `max_age` of the group's latest run there.
+MAX_AGE_MS = "commitlake.max.age.ms."
 
 
 @dataclass(frozen=True)
@@ -83,7 +85,7 @@ class SubscriptionGroupConfig:
     @property
     def broker_attributes(self) -> dict[str, str]:
         """The attributes that RocketMQ defines."""
-        own = (RETRY_LIMIT_IS_SET, FIRST_GENERATION, FILTER_NOTE)
+        own = (RETRY_LIMIT_IS_SET, FIRST_GENERATION, FILTER_NOTE, MAX_AGE_MS)
         return {name: value for name, value in self.attributes.items() if not name.startswith(own)}
 
     def first_generation(self, topic: str) -> int:

@@ -29,6 +29,8 @@ KEYS: Mapping[str, tuple[type, ...]] = {
     "max_bytes": _INTEGER,
     "max_seconds": _NUMBER,
     "max_rate": _NUMBER,
+    "max_age": _TEXT,
+    "newest_only": _FLAG,
     "batch_size": _INTEGER,
     "consume_threads": _INTEGER,
     "orderly": _FLAG,

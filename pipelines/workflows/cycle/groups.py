@@ -5,7 +5,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor, Future
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -17,6 +17,7 @@ from commitlake.pipelines.messaging.consume.batch_outcome import ConsumeCounts
 from commitlake.pipelines.messaging.consume.fetching.tail import CycleTail, LogTail
 from commitlake.pipelines.messaging.consume.long_running import LongRunningConsumer, snapshot_for_polls
 from commitlake.pipelines.messaging.consume.offsets.shared import SharedCommits
+from commitlake.pipelines.messaging.consume.push.push_delivery import WATCH_SECONDS
 from commitlake.pipelines.messaging.consume.result import ConsumeResult
 from commitlake.pipelines.messaging.consume.run import PollLimits
 from commitlake.pipelines.messaging.consume.statistics import CallStatistics
@@ -32,6 +33,8 @@ POLL_SECONDS = 30.0
 SLOW_SECONDS = 120.0
 # A signal handler must not take locks, so the groups look for a stop this often.
 _STOP_POLL_SECONDS = 0.1
+# Rounds that follow each other within this time need no thread to look for changes in between.
+_UNWATCHED_SECONDS = 1.5
 
 
 @dataclass
@@ -102,6 +105,7 @@ class Groups:
         self._checker_slots = checker_slots
         self._members: list[_Member] = []
         self._reported_error = ""
+        self._watched_at = time.monotonic()
         # The members with work for which there was no slot.
         self._waiting: list[_Member] = []
         groups = [each.group for each in consumers]
@@ -138,11 +142,12 @@ class Groups:
         try:
             with (
                 self._steps.running(),
-                spark_thread_pool(self._context.spark, len(self._members) + 1) as closing,
+                spark_thread_pool(self._context.spark, len(self._members) + 2) as closing,
             ):
                 has_ended = threading.Event()
                 try:
                     closing.submit(self._close_when_stopped, closing, has_ended)
+                    closing.submit(self._watch_between_rounds, has_ended)
                     yield
                 finally:
                     has_ended.set()
@@ -175,6 +180,7 @@ class Groups:
         snapshot = snapshot_for_polls(self._context.store)
         running = self._steps.uncollected
         self._waiting = []
+        self._watched_at = time.monotonic()
         for member in sorted(self._members, key=lambda each: each.started_at):
             member.consumer.drop_outdated(snapshot)
             if member.name in running:
@@ -254,6 +260,16 @@ class Groups:
                 for member in self._members:
                     threads.submit(member.close)  # `finish` reports the outcome
                 return
+
+    def _watch_between_rounds(self, has_ended: threading.Event) -> None:
+        """Apply changes in the store to the buffered messages, however long the interval or a round is."""
+        while self._schedule.every is not None and not has_ended.wait(WATCH_SECONDS):
+            busy = [each.consumer for each in self._members if each.consumer.delivery.is_busy]
+            if busy and time.monotonic() - self._watched_at >= _UNWATCHED_SECONDS:
+                with suppress(Exception):  # the next round reports a store that cannot be read
+                    snapshot = snapshot_for_polls(self._context.store)
+                    for consumer in busy:
+                        consumer.drop_outdated(snapshot)
 
     def _ask(self, member: _Member, question: Callable[[], bool]) -> bool | None:
         """Ask a consumer that has no running step. Return None if the job is stopping."""

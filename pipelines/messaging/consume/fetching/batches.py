@@ -147,7 +147,7 @@ class FetchBatch:
     spans: Sequence[Span] = ()
 
     def without(self, delivered: Mapping[Queue, np.ndarray]) -> FetchBatch:
-        """Exclude the given queue offsets, which this run has already delivered."""
+        """Exclude the given queue offsets, which need no call."""
         tables = []
         for index, each in enumerate(self.ranges):
             offsets = delivered.get(each.queue, np.empty(0, np.int64))
@@ -156,11 +156,11 @@ class FetchBatch:
         excluded = pa.concat_tables(tables)
         if not excluded.num_rows:
             return self
-        # createDataFrame silently stops at an empty Arrow chunk, so the chunks are always combined first.
-        frame = F.broadcast(self.rows.sparkSession.createDataFrame(excluded.combine_chunks()))
+        queues = len(self.ranges)
+        numbers = np.sort(excluded["queue_offset"].to_numpy() * queues + excluded["queue"].to_numpy())
         return replace(
             self,
-            rows=self.rows.join(frame, POSITIONS.names, "left_anti"),
+            rows=self.rows.where(search(numbers, F.col("queue_offset") * queues + F.col("queue")) < 0),
             already=pa.concat_tables([self.already.cast(POSITIONS), excluded]),
         )
 

@@ -23,6 +23,7 @@ from commitlake.pipelines.messaging.consume.queues import QUEUE_COLUMNS, Queue
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection, Subscription
 from commitlake.pipelines.messaging.retry.send_back import GROUP_CLAIM_PREFIX, claim_prefix
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
+from commitlake.pipelines.storage.log.first_due import AGE_START_MS_SQL
 from commitlake.pipelines.storage.log.message_columns import message_columns
 from commitlake.pipelines.storage.log.redactions import last_redaction
 from commitlake.pipelines.storage.rocketmq.imported import deleted_topics
@@ -51,11 +52,19 @@ class PulledRange:
         rows: The matching messages, sorted by offset, in the columns for a listener. None if there is none.
         already: The offsets of the matching messages that are left out, because the group has sent them back.
         tags: The tags of all the range's messages, if they are from the tail and a tag filter applies.
+        age_start_ms: When the age of each of the `rows` began, if they are from the tail.
     """
 
     rows: pa.RecordBatch | None
     already: np.ndarray
     tags: pa.Array | None = None
+    age_start_ms: np.ndarray | None = None
+
+    def without(self, offsets: np.ndarray) -> PulledRange:
+        """Leave out the messages at some of the queue offsets."""
+        assert self.rows is not None, "the offsets are those of its rows"
+        kept = self.rows.filter(~np.isin(_values(self.rows, "queue_offset"), offsets))
+        return PulledRange(kept if kept.num_rows else None, np.concatenate([self.already, offsets]))
 
 
 @dataclass(frozen=True)
@@ -89,6 +98,7 @@ class _Query:
         group = f"substr(topic, {len(RETRY_PREFIX) + 1})"
         added = {
             "is_message": is_message,
+            "age_start_ms": F.expr(AGE_START_MS_SQL),
             "origin": F.when(topic.startswith(RETRY_PREFIX), F.expr(retry_origin_sql(group))),
         }
         if self.filters:
@@ -153,7 +163,8 @@ class LogTail:
             already = _values(rows, "queue_offset")[matches & is_taken]
             is_tag_filtered = selection.has_codes and each.queue[0] == selection.subscription.topic
             tags = rows.column("tag") if is_tag_filtered else None
-            pulled.append(PulledRange(kept if kept.num_rows else None, already, tags))
+            age_start_ms = _values(rows, "age_start_ms")[matches & ~is_taken]
+            pulled.append(PulledRange(kept if kept.num_rows else None, already, tags, age_start_ms))
         return pulled
 
     def first_retries(

@@ -60,9 +60,7 @@ def deliver_dataframe(
         "size_bytes",
         is_compressed().alias("is_compressed"),
     )
-    # A broadcasting client may be unable to write to the store.
-    is_staged = is_large(batch) and staging.keeps_failures
-    ledger = _StagedLedger(delivered, staging) if is_staged else _DriverLedger(delivered)
+    ledger = _StagedLedger(delivered, staging) if is_large(batch) else _DriverLedger(delivered)
     messages = as_messages(batch.rows)
     if ledger.has_compressed:
         messages = with_decompressed_text(messages, max_unpacked_bytes)

@@ -59,16 +59,11 @@ def is_large(batch: FetchBatch) -> bool:
 
 
 class BatchStaging:
-    """The temporary files of one batch, which are deleted when the `with` block ends.
+    """The temporary files of one batch, which are deleted when the `with` block ends."""
 
-    Attributes:
-        keeps_failures: False if only their summary is needed. A consumer that only reads the store then writes nothing.
-    """
-
-    def __init__(self, store: StoreTables, keeps_failures: bool) -> None:
+    def __init__(self, store: StoreTables) -> None:
         self._store = store
         self._directory: str | None = None
-        self.keeps_failures = keeps_failures
 
     def __enter__(self) -> Self:
         return self
@@ -101,8 +96,6 @@ def run_tasks(rows: DataFrame, work: TaskWork, staging: BatchStaging | None) -> 
     allowance = RETURNED_FAILURES_BYTES // rows.sparkSession.sparkContext.defaultParallelism
     schema = ", ".join(f"{name} {kind}" for name, kind in {**STAGED_COLUMNS, "result": "binary"}.items())
     emitted, is_failure = rows.mapInArrow(partial(_run_task, work, allowance), schema), F.isnull("result")
-    if not staging.keeps_failures:
-        return _combined([row.result for row in emitted.where(~is_failure).select("result").collect()])
     observation = Observation()
     observed = emitted.observe(observation, F.collect_list("result").alias("results"))
     failures = staging.stage(observed.where(is_failure).drop("result"))

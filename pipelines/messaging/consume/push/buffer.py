@@ -107,6 +107,11 @@ class QueueBuffer:
         return bool(self._taken)
 
     @property
+    def waiting(self) -> list[pa.RecordBatch]:
+        """The messages that no process has."""
+        return [*self._suspects, *self._waiting]
+
+    @property
     def has_suspects(self) -> bool:
         return bool(self._suspects)
 

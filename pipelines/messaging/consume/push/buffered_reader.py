@@ -13,6 +13,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from commitlake.pipelines.engine.runtime.row_functions import with_values
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.batch_outcome import FAILED, BatchOutcome
 from commitlake.pipelines.messaging.consume.client_reader import ClientReader, lost_queue_warning
@@ -38,6 +39,8 @@ from commitlake.pipelines.messaging.consume.push.work import BufferedQueue, Pull
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.retries.send_back_failures import SEND_BACK_SECONDS, may_wait
 from commitlake.pipelines.messaging.consume.run import ConsumerRun
+from commitlake.pipelines.messaging.consume.skipping.newer import key_hash
+from commitlake.pipelines.messaging.consume.skipping.skipper import CANDIDATE_COLUMNS
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription, subscriptions_of
 from commitlake.pipelines.messaging.consume.tracing import trace_deliveries
 from commitlake.pipelines.reading.filter.class_filters import ClassFilter
@@ -240,6 +243,7 @@ class BufferedReader(ClientReader):
             run.tail is None
             or not self._position.is_ahead
             or self._class_filter is not None
+            or run.options.newest_only
             or run.remaining() != (None, None)
             or any(len(each) for each in called.values())
         ):
@@ -251,7 +255,12 @@ class BufferedReader(ClientReader):
             return None
         tags = [each.tags for each in found if each.tags is not None]
         run.tags.expect_intended(self._position.source, self._selection.subscription, tags)
-        return dict(zip(ranges, found, strict=True))
+        skipped = self._skipper.decide_pulled(ranges, partial(_candidates_of, found))
+        self._clearance = skipped.clearance
+        return {
+            span: each.without(skipped.offsets[span.queue]) if span.queue in skipped.offsets else each
+            for span, each in zip(ranges, found, strict=True)
+        }
 
     def _read_log(
         self,
@@ -269,7 +278,8 @@ class BufferedReader(ClientReader):
             cores = self._run.context.spark.sparkContext.defaultParallelism
             batch = batch.in_tasks(min(batch.size_bytes // _TASK_BYTES, cores))
         batch = self._filtered(batch)
-        rows = _by_queue(message_rows(batch).toArrow())  # at most `max_bytes` of records
+        keys = [key_hash("stored_properties")] if self._run.options.newest_only else []
+        rows = _by_queue(message_rows(batch).select("*", *keys).toArrow())  # at most `max_bytes` of records
         return {
             each: PulledRange(
                 rows.get(index), batch.already.filter(pc.field("queue") == index)["queue_offset"].to_numpy()
@@ -327,12 +337,14 @@ class BufferedReader(ClientReader):
 
     def _pulled(self, span: QueueRange, vacancy: Vacancy, found: PulledRange) -> Pulled:
         entries_per_message = None
-        if not self._selection.is_all or span.queue in self._shared:
+        if not self._selection.is_all or span.queue in self._shared or self._run.skips.has_any:
             messages = 0 if found.rows is None else found.rows.num_rows
             entries_per_message = max(span.messages / max(messages, _MIN_SAMPLE), 1)
         already = np.setdiff1d(found.already, vacancy.called)
         tries = tries_of(self._position.in_flight.get(span.queue, ()))
-        return Pulled(vacancy, found.rows, span.to_offset, already, tries, entries_per_message)
+        return Pulled(
+            vacancy, found.rows, span.to_offset, already, tries, entries_per_message, self._clearance
+        )
 
     def _trace(self, ranges: Sequence[QueueRange], outcome: BatchOutcome) -> None:
         if outcome.delivered.num_rows:
@@ -344,6 +356,18 @@ class BufferedReader(ClientReader):
                 self._position.source, covering, None, everything, reads_ahead=self._position.is_ahead
             )
             trace_deliveries(self._run.context, own.group, batch, outcome)
+
+
+def _candidates_of(pulled: Sequence[PulledRange]) -> pa.Table:
+    """Select CANDIDATE_COLUMNS from the tail's messages."""
+    tables = [
+        with_values(pa.table(each.rows), queue=index, age_start_ms=pa.array(each.age_start_ms)).select(
+            CANDIDATE_COLUMNS
+        )
+        for index, each in enumerate(pulled)
+        if each.rows is not None
+    ]
+    return pa.concat_tables(tables, promote_options="permissive") if tables else pa.table({})
 
 
 def _by_queue(rows: pa.Table) -> dict[int, pa.RecordBatch]:

@@ -12,6 +12,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from itertools import chain
 from typing import Any
 
+import pyarrow as pa
+
 from commitlake.pipelines.engine.plugins.journal import Journal
 from commitlake.pipelines.engine.plugins.rate_limit import RateLimit
 from commitlake.pipelines.errors import StoreError
@@ -20,6 +22,7 @@ from commitlake.pipelines.messaging.consume.flow import Flow, callers_for, first
 from commitlake.pipelines.messaging.consume.listeners.finished_calls import MAX_ERROR_CHARS, error_chars
 from commitlake.pipelines.messaging.consume.push.buffer import BufferLimits, CallSpeed
 from commitlake.pipelines.messaging.consume.push.call_gate import GATE
+from commitlake.pipelines.messaging.consume.push.key_order import await_same_keys, share_keys
 from commitlake.pipelines.messaging.consume.push.process_choice import Capacity, ProcessLoad, assign
 from commitlake.pipelines.messaging.consume.push.suspects import Suspects
 from commitlake.pipelines.messaging.consume.push.work import (
@@ -34,6 +37,7 @@ from commitlake.pipelines.messaging.consume.push.work import (
     Vacancy,
 )
 from commitlake.pipelines.messaging.consume.queues import Queue
+from commitlake.pipelines.messaging.consume.skipping.clearance import Clearance
 from commitlake.pipelines.messaging.consume.status import RETRY_LATER
 
 # A process takes messages for about this long, but at most this many.
@@ -234,6 +238,7 @@ class MessagePool:
         """Drop a queue's messages whose calls have not started. They are pulled again."""
         with self._lock:
             queue.buffer.rewind()
+            queue.clearance = None
             for chunk in self._chunks:
                 if queue in chunk.queues:
                     chunk.stop()
@@ -316,15 +321,42 @@ class MessagePool:
     def add(self, pulls: Mapping[BufferedQueue, Pulled]) -> list[Pulled]:
         """Add the messages of a pull, except those that were dropped meanwhile. Return the added ones."""
         with self._lock:
-            added = []
+            added, newest_only = [], self._settings.options.newest_only
+            if newest_only:  # pulled again, the older messages are found to be replaced
+                new = [each.rows for each in pulls.values() if each.rows is not None]
+                for queue in [
+                    each for each in self._queues.values() if share_keys(self._callable(each), new)
+                ]:
+                    self.rewind(queue)
             for queue, each in pulls.items():
                 if self._has(queue) and queue.buffer.epoch == each.vacancy.epoch:
+                    earlier = queue.clearance if queue.buffer.messages else None
+                    queue.clearance = each.clearance if earlier is None else earlier & each.clearance
+                    if newest_only and each.rows is not None:
+                        await_same_keys(queue, each.rows, self._chunks)
                     queue.buffer.add(each.rows, each.end, each.already)
                     queue.tries = each.tries
                     queue.entries_per_message = each.entries_per_message or queue.entries_per_message
                     added.append(each)
             self.notify()
             return added
+
+    def cleared(self) -> dict[BufferedQueue, tuple[Clearance, list[pa.RecordBatch]]]:
+        """Return each queue's messages whose calls may yet start, with their clearance."""
+        with self._lock:
+            queues = [each for each in self._queues.values() if each.buffer.messages]
+            return {
+                each: (each.clearance, self._callable(each)) for each in queues if each.clearance is not None
+            }
+
+    def renew(self, queue: BufferedQueue, checked: Clearance, renewed: Clearance | None) -> None:
+        """Replace a clearance that `cleared` has returned. None has the messages pulled again."""
+        with self._lock:
+            if renewed is None:
+                self.rewind(queue)
+                self._ask_for_poll()
+            elif queue.clearance is checked:  # otherwise a pull has added messages that were not checked
+                queue.clearance = renewed
 
     def unsettled(self) -> dict[BufferedQueue, list[dict[str, Any]]]:
         """Return the queues that have progress to settle, each with its failed messages."""
@@ -420,7 +452,7 @@ class MessagePool:
             if report.hook_calls is not None:
                 self._hook_calls.append(report.hook_calls)
             if report.has_ended:
-                self._chunks.remove(chunk)
+                self._remove(chunk)
             if report.failure is not None:
                 self.halt(report.failure)
             if _has_hold(report.failed):
@@ -433,7 +465,7 @@ class MessagePool:
         """Drop the unfinished chunks of a process with their queues, because some of their results may be missing."""
         with self._lock:
             for chunk in self._chunks.intersection(chunks):
-                self._chunks.remove(chunk)
+                self._remove(chunk)
                 for queue in chunk.queues:
                     self.discard(queue)
 
@@ -448,6 +480,14 @@ class MessagePool:
 
     def _stopping_since(self) -> float:
         return min(self._stopped_at(), self._finishing_since)
+
+    def _callable(self, queue: BufferedQueue) -> list[pa.RecordBatch]:
+        return [*queue.buffer.waiting, *(rows for chunk in self._chunks for rows in chunk.rows_of(queue))]
+
+    def _remove(self, chunk: Chunk) -> None:
+        self._chunks.remove(chunk)
+        for queue in self._queues.values():
+            queue.awaited.pop(chunk, None)
 
     def _recall(self) -> None:
         for chunk in self._chunks:

@@ -6,6 +6,7 @@ import time
 import uuid
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Protocol
 
@@ -35,6 +36,7 @@ from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.run import ConsumerRun, Tally
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription
 from commitlake.pipelines.reading.filter.class_filters import ClassFilter
+from commitlake.pipelines.storage.log.cancelled import cancellation_count
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -62,9 +64,15 @@ class PushDelivery(Delivery):
     needs_slot = False
 
     def __init__(
-        self, context: JobContext, processes: GroupProcesses, watch: DeathWatch, schedule: JobSchedule
+        self,
+        context: JobContext,
+        group: str,
+        processes: GroupProcesses,
+        watch: DeathWatch,
+        schedule: JobSchedule,
     ) -> None:
         self._context = context
+        self._group = group
         self._processes = processes
         self._pool = processes.pool
         self._watch = watch
@@ -106,7 +114,7 @@ class PushDelivery(Delivery):
         pool = MessagePool(settings, lambda: schedule.stopped_at)
         watch = DeathWatch(context, arguments.group, pool)
         processes = GroupProcesses(pool, tally, launcher, process, facts, cores, context.warn, watch.record)
-        return cls(context, processes, watch, schedule)
+        return cls(context, arguments.group, processes, watch, schedule)
 
     @property
     def is_busy(self) -> bool:
@@ -141,6 +149,7 @@ class PushDelivery(Delivery):
         try:
             for reader in self._readers:
                 reader.drop_outdated(snapshot)
+            self._drop_skippable(snapshot)
         except Exception as failure:  # a replica that cannot be read must fail only this group's next poll
             if self._context.is_interruption(failure):
                 raise
@@ -182,6 +191,9 @@ class PushDelivery(Delivery):
     ) -> None:
         """Pull the messages that are readable now as the buffers make room."""
         pool, rate = self._pool, run.flow.rate
+        self._drop_skippable(
+            self._context.store.snapshot()
+        )  # nothing has watched the buffers of a held group
         pool.control_flow(run.flow, None if rate is None else RateLimit(rate, self._rate_file, is_file=True))
         try:
             readers = [
@@ -236,6 +248,19 @@ class PushDelivery(Delivery):
         self.kill()
         self._watch.close()
         self._processes.close()
+
+    def _drop_skippable(self, snapshot: Snapshot) -> None:
+        """Have a queue's messages pulled again if one of them has been cancelled or has become too old."""
+        now_ms = self._context.now_ms
+        for queue, (clearance, rows) in self._pool.cleared().items():
+            if clearance.expires_at(now_ms) <= time.monotonic() or clearance.is_revoked(
+                snapshot, self._group, rows
+            ):
+                self._pool.renew(queue, clearance, None)
+            else:
+                self._pool.renew(
+                    queue, clearance, replace(clearance, cancellations=cancellation_count(snapshot))
+                )
 
     def _finish_calls(self, release_others: Callable[[Collection[Queue]], None]) -> None:
         pool, is_reported = self._pool, False

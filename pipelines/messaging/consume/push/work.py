@@ -17,9 +17,11 @@ from commitlake.pipelines.messaging.consume.options import CallOptions
 from commitlake.pipelines.messaging.consume.push.buffer import Progress, QueueBuffer
 from commitlake.pipelines.messaging.consume.push.suspects import MAX_DEATHS, CalledRange, Suspects
 from commitlake.pipelines.messaging.consume.queues import Queue
+from commitlake.pipelines.messaging.consume.skipping.clearance import Clearance
 
 # Calls of the user's hook: what binds them, and their numbers.
 HookCalls = tuple[Bind, range]
+_IDENTITY = ("physical_offset", "origin_offset", "key_hash")
 
 
 @dataclass(eq=False)
@@ -35,6 +37,8 @@ class BufferedQueue:
         suspects: The messages that may have got the job killed.
         served_at: When a call last ended.
         send_back_error: Why its failed messages could not be sent back. The queue is held until they are.
+        clearance: Covers the messages whose calls can still start. None if there is none.
+        awaited: With `newest_only`, the chunks that must end first, each with the first offset that shares keys with it.
     """
 
     name: Queue
@@ -49,6 +53,8 @@ class BufferedQueue:
     suspects: Suspects = field(default_factory=Suspects)
     served_at: float = -math.inf
     send_back_error: StoreError | None = None
+    clearance: Clearance | None = None
+    awaited: dict[Chunk, int] = field(default_factory=dict)
 
     @property
     def is_isolated(self) -> bool:
@@ -64,7 +70,7 @@ class BufferedQueue:
 
     def limit(self, is_winding_down: bool) -> int:
         """Return the offset from which the waiting messages may not be taken now."""
-        limit = self.buffer.started_to if is_winding_down else sys.maxsize
+        limit = min([self.buffer.started_to if is_winding_down else sys.maxsize, *self.awaited.values()])
         if not self.suspects.ranges:
             return limit
         first = self.buffer.next_waiting
@@ -76,7 +82,8 @@ class Chunk:
     """The messages that a process has taken for one series of calls.
 
     Attributes:
-        parts: The rows of each of the `queues`.
+        parts: The rows of each of the `queues`, until they are sent to the process.
+        identities: Those rows' offsets and keys, which stay.
         epochs: The epoch of each queue's buffer when they were taken.
         are_suspects: One of the messages has ended a process, so they are called one at a time.
         stop_at: No call may start from this `time.monotonic` on.
@@ -90,6 +97,7 @@ class Chunk:
     stop_at: float
     is_early: bool = False
     parts: list[list[pa.RecordBatch]] = field(default_factory=list)
+    identities: list[list[pa.RecordBatch]] = field(default_factory=list)
     ranges: list[CalledRange] = field(default_factory=list)
     alone: int | None = None
     epochs: list[int] = field(default_factory=list)
@@ -109,10 +117,19 @@ class Chunk:
     def take(self, queue: BufferedQueue, count: int, limit: int, is_alone: bool) -> None:
         """Take up to `count` messages below the offset `limit` from the next of the `queues`."""
         self.parts.append(queue.buffer.take(self, count, limit))
+        names = [name for name in _IDENTITY if name in self.parts[-1][0].column_names]
+        self.identities.append([rows.select(names) for rows in self.parts[-1]])
         self.epochs.append(queue.buffer.epoch)
         self.ranges.append(CalledRange(queue.name, *queue.buffer.span_of(self)))
         if is_alone:
             self.alone = self.parts[0][0].column("physical_offset")[0].as_py()
+
+    def rows_of(self, queue: BufferedQueue) -> list[pa.RecordBatch]:
+        """Return the `identities` from one queue, unless its buffer has been rewound since, which stops the chunk."""
+        taken = zip(self.queues, self.epochs, self.identities, strict=True)
+        return next(
+            (rows for each, epoch, rows in taken if each is queue and epoch == queue.buffer.epoch), []
+        )
 
     def stop(self) -> None:
         self.stop_at = -math.inf
@@ -159,6 +176,7 @@ class Pulled:
     already: np.ndarray
     tries: Mapping[int, int]
     entries_per_message: float | None
+    clearance: Clearance = field(default_factory=lambda: Clearance(0))
 
 
 @dataclass(frozen=True)

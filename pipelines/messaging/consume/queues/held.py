@@ -49,10 +49,12 @@ def plan_lock(
     mine: QueueLock,
     is_held: Callable[[QueueLock], bool],
     may_lock: Callable[[Snapshot, Locks], bool] | None = None,
+    needs_all: bool = False,
 ) -> Plan[LockedQueues]:
     """Plan to lock those queues that no other consumer job holds. `is_held` tells whether a lock is still valid.
 
-    `may_lock` gets the valid locks of the other jobs. If it returns False, nothing is locked.
+    `may_lock` gets the valid locks of the other jobs. If it returns False, nothing is locked. With `needs_all`, no
+    queue is locked unless all are free; an instance's entries still are.
 
     The result has `held`, the queues locked, `left`, the other queues with their locks, and `expired`, the runs whose
     locks the plan removes.
@@ -63,8 +65,10 @@ def plan_lock(
     others = {queue: lock for queue, lock in known.items() if lock in valid}
     if may_lock is not None and not may_lock(snapshot, others):
         queues = ()
-    held = [queue for queue in queues if queue not in others]
     left = {queue: others[queue] for queue in queues if queue in others}
+    if needs_all and left:
+        left = dict.fromkeys((queue for queue in queues if queue[1] >= 0), next(iter(left.values()))) | left
+    held = [queue for queue in queues if queue not in left]
     expired = {lock.holder for lock in known.values()} - {lock.holder for lock in (mine, *valid)}
     result: LockedQueues = {"held": held, "left": left, "expired": expired if held else set()}
     if not held:
@@ -83,6 +87,7 @@ class HeldQueues:
 
     Args:
         reports_left: Log the queues that other runs hold.
+        needs_all: See `plan_lock`.
 
     Attributes:
         held: Queues that this run has locked. See `holds`.
@@ -90,7 +95,10 @@ class HeldQueues:
         takeovers: How often it has found locks that their run has not released, as after a kill.
     """
 
-    def __init__(self, context: JobContext, group: str, reports_left: bool = True) -> None:
+    def __init__(
+        self, context: JobContext, group: str, reports_left: bool = True, needs_all: bool = False
+    ) -> None:
+        self._needs_all = needs_all
         self._reports_left = reports_left
         self.context = context
         self.group = group
@@ -121,7 +129,13 @@ class HeldQueues:
         mine = self._mine
         result = context.commit(
             lambda snapshot: plan_lock(
-                snapshot, self.group, queues, mine, lambda lock: is_held(store, lock, self.now_ms), may_lock
+                snapshot,
+                self.group,
+                queues,
+                mine,
+                lambda lock: is_held(store, lock, self.now_ms),
+                may_lock,
+                self._needs_all,
             )
         ).result
         if self._reports_left and result["left"].keys() != self.left.keys():

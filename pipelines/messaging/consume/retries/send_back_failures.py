@@ -21,7 +21,7 @@ from commitlake.pipelines.messaging.consume.run import ConsumerRun
 from commitlake.pipelines.messaging.retry.backoff import with_backoff, with_backoff_in_spark
 from commitlake.pipelines.messaging.retry.operation import commit_send_backs
 from commitlake.pipelines.messaging.retry.send_back import decide_retries
-from commitlake.pipelines.messaging.retry.send_back_plan import FailedMessages, SentMessages
+from commitlake.pipelines.messaging.retry.send_back_plan import FailedMessages, SentMessages, plan_dropped
 from commitlake.pipelines.storage.log.claims import joined_spans, spans_of_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
@@ -57,7 +57,8 @@ def send_back_failures(
 ) -> dict[str, int]:
     """Schedule retries, or write dead letters, for the messages on which the listener failed.
 
-    A retry's delay counts from its failure. Returns the number of messages per outcome.
+    A retry's delay counts from its failure. A broadcasting client's failures are only recorded, as dropped. Returns
+    the number of messages per outcome.
     Skips queues whose offsets were reset after the fetch, and all if the group has unsubscribed from `topic`.
     """
     context, returned, staged = run.context, outcome.unsuspended, outcome.staged
@@ -82,6 +83,9 @@ def send_back_failures(
 
     spans = joined_spans([*spans_of_offsets(returned.column("source_offset").to_numpy()), *staged.spans])
     failed = FailedMessages(decide, returned.num_rows + staged.count, spans, basis=current_queues)
+    if not run.sends_back:
+        dropped = context.commit(lambda snapshot: plan_dropped(snapshot, failed, group.group, context.now_ms))
+        return {"dropped": dropped.result["dropped"]}
     log = partial(_log_sent, run.tally.log, pa.concat_tables([returned, staged.sample]))
     return commit_send_backs(context, group, failed, context.run_id, run.hook, on_sent=log)
 

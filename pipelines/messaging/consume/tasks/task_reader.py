@@ -68,7 +68,7 @@ class TaskReader(ClientReader):
         """Consume until the queues are drained or the run reaches a limit."""
         run = self._run
         while (batch := self._next_batch()) is not None:
-            with BatchStaging(run.context.store, keeps_failures=run.sends_back or run.trace) as staging:
+            with BatchStaging(run.context.store) as staging:
                 self._consume(batch, staging)
         self._offsets.flush()
         repeated = sum(int((self._ahead[queue] >= self._starts[queue]).sum()) for queue in self._ahead)
