@@ -341,8 +341,10 @@ class Groups:
 
     def _add(self, member: _Member, result: ConsumeResult) -> None:
         member.unreported = member.unreported.followed_by(result)
-        if self._schedule.every is None and (result.consumed or result.failed):
-            member.context.info(f"{result.consumed:,} consumed, {result.failed:,} failed")
+        left_out = {"cancelled": result.cancelled, "skipped": result.skipped}
+        more = "".join(f", {count:,} {name}" for name, count in left_out.items() if count)
+        if self._schedule.every is None and (result.consumed or result.failed or more):
+            member.context.info(f"{result.consumed:,} consumed, {result.failed:,} failed{more}")
 
     def _note_success(self, member: _Member) -> None:
         """A group's last success is no later than the start of its oldest running call."""

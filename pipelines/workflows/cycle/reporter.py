@@ -139,7 +139,9 @@ class TrafficLog:
 
     def add_group(self, result: ConsumeResult) -> None:
         counts = {"consumed": result.consumed, "failed": result.failed, "dead-lettered": result.dead_lettered}
-        self._add(f"group {result.group}", counts)
+        self._add(
+            f"group {result.group}", counts | {"cancelled": result.cancelled, "skipped": result.skipped}
+        )
 
     def report_if_due(self) -> None:
         if (seconds := time.monotonic() - self._since) < SUMMARY_SECONDS:

@@ -79,7 +79,7 @@ def test_max_seconds_excludes_start_up(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = SimpleNamespace(monotonic=lambda: 0)
     monkeypatch.setattr(consumer_run, "time", clock)
     run = consumer_run.ConsumerRun(
-        None, None, None, None, None, None, RunLimits(seconds=5), True, False, None, None
+        None, None, None, None, None, None, RunLimits(seconds=5), True, False, None, None, None
     )
     clock.monotonic = lambda: 60
     assert run.batch_seconds() == 5

@@ -52,7 +52,7 @@ def test_skipped_messages_are_counted_in_warnings(harness, listeners):
             "consume", START_MS, "--group", group, "--topic", "T", "--listener", listener, *options
         )
 
-    assert "Skipped 1 failed message" in consume("all", "--model", "broadcasting", "--client-id", "c").stderr
+    assert "Dropped 1 failed message" in consume("all", "--model", "broadcasting", "--client-id", "c").stderr
 
     store.job("topics", START_MS, "create-group", "late", "--no-from-min-enable")
     assert "skips 3 existing messages" in consume("late").stderr

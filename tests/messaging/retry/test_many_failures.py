@@ -165,13 +165,17 @@ def test_staged_failures_are_traced(harness, as_many):
     ]
 
 
-def test_broadcasting_client_only_counts_its_failures(harness, as_many):
+def test_broadcasting_client_drops_its_failures(harness, as_many):
     store = harness()
     fill(store, *BODIES)
     as_many()
     result = run(store, by_body(), model="broadcasting", client_id="a")
     assert (result["consumed"], result["failed"], result["errors"]["ValueError: no idea"]) == (1, 7, 2)
-    assert not Path(store.store.uri, "_staging").exists()
+    assert (
+        [row.outcome for row in table_rows(store.store, "failures")]
+        == ["dropped"] * result["dropped"]
+        == ["dropped"] * 7
+    )
 
 
 @pytest.mark.parametrize("is_lost", [True, False], ids=["lost files", "refused send-back"])
