@@ -20,15 +20,15 @@ def redrive(
         typer.Option(
             metavar="SQL",
             help="Predicate over the view messages, such as topic = '%DLQ%shipping'. It can also use a dead letter's "
-            "last error, as in error LIKE 'ConnectionError%'.",
+            "last error, as in error LIKE 'ConnectionError%'. The redrive acts on the messages of the matching rows.",
         ),
     ],
     all_groups: Annotated[
         bool,
         typer.Option(
             "--all-groups",
-            help="Return dead letters to their original topic, where every group receives them again. By default, only "
-            "the group that failed does.",
+            help="Publish one copy of each message, even a consumed one, to its original topic, where every group receives "
+            "it. By default, only the groups that failed get it again.",
         ),
     ] = False,
     group_only: Annotated[
@@ -39,9 +39,7 @@ def redrive(
     ] = False,
     to_topic: Annotated[
         str | None,
-        typer.Option(
-            help="Target topic. Default: the failed group's retry topic, or else the message's own topic."
-        ),
+        typer.Option(help="Publish one copy of each message, even a consumed one, to this topic."),
     ] = None,
     redrive_id: Annotated[
         str | None,
@@ -57,7 +55,7 @@ def redrive(
     ] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Validate and report without writing.")] = False,
 ) -> redrive_operation.RedriveResult:
-    """Publish dead letters, or any other messages in the log, again."""
+    """Give failed messages another attempt now, or publish any messages in the log again."""
     result = redrive_operation.redrive(
         run,
         where,

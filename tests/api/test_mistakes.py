@@ -53,7 +53,7 @@ def test_misspelt_names(jobs, warnings):
     assert "'job' in this store; did you mean jobs?" in warning
     assert jobs.redrive("topic = 'jobs' AND tags = 'none'", dry_run=True).matched == 0
     assert warnings() == ["`where` matches no message"]
-    assert jobs.redrive("topic = 'jobs'", dry_run=True).matched == 2
+    assert jobs.redrive("topic = 'jobs'", all_groups=True, dry_run=True).matched == 2
     assert warnings() == []
     with pytest.raises(BadInput, match=r"did you mean topic_jobs\?"):
         jobs.sql("SELECT * FROM topic_job")

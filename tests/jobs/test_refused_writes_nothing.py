@@ -124,7 +124,6 @@ REJECTIONS: list[tuple[str, str]] = [
     ("subscribe --group new --topic T --filter-class {filter}:Filter", "filterSupportUpload is false"),
     ("subscribe --group new --topic T --filter-type CLASS --filter code_of_refusals:NoFilter", "no method match"),
     # redrive
-    ("redrive --where topic='SCHEDULE_TOPIC_XXXX'", "REDRIVE_MATCHES_PENDING"),
     ("redrive --where no_such_column=1", "is not a valid predicate"),
     ("redrive --where reflect('a','b')='c'", "this is a call of reflect"),
     ("redrive --where true --redrive-id a!", "--redrive-id is"),

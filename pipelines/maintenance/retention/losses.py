@@ -48,7 +48,7 @@ def losses_where(snapshot: Snapshot, expires: Column) -> GroupLosses:
     """Count each group's losses among the log rows that match `expires`, which are the oldest ones of their queues.
 
     Unread messages are counted like consumer lag, before any subscription filter. Erased messages, those that have expired
-    already and redriven dead letters do not count.
+    already, and redriven or cancelled dead letters do not count.
     """
     # Retention has already moved the queues' starts past these rows, and a queue without an offset is read from its start.
     bounds = snapshot.read(QUEUE_BOUNDS).withColumn("min_offset", F.lit(0).cast("long"))
@@ -148,7 +148,7 @@ def _surveyed_retries(reader: ViewReader, expires: Column) -> DataFrame:
 def _dead_letters(reader: ViewReader, expires: Column) -> DataFrame:
     return (
         reader.frame("dead_letters")
-        .where(expires & ~F.col("redriven"))
+        .where(expires & ~F.col("redriven") & ~F.col("cancelled"))
         .select("group", F.lit("dead_letters").alias("kind"), F.lit(1).alias("messages"))
     )
 

@@ -1,7 +1,8 @@
 """Plan a redrive: append selected messages to their target topics.
 
 Each appended row stores the original's offset and the key `redrive:ID`, so repeating a redrive skips the messages done. A
-dead letter is also skipped if a redrive with any other id has sent it to the same consumers, unless the user chose the id.
+dead letter is also skipped if any other redrive has since sent its message to the same consumers, unless the user chose
+the id.
 """
 
 import hashlib
@@ -13,7 +14,9 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.messaging.retry.send_back import with_oversized_marked
+from commitlake.pipelines.storage.encodings.cancel_claims import CANCEL
 from commitlake.pipelines.storage.log.backlog import FEW_COPIES, Backlog, Selection, StagedRows
+from commitlake.pipelines.storage.log.cancelled import read_cancellations
 from commitlake.pipelines.storage.log.claims import Span
 from commitlake.pipelines.storage.log.copies import copies_of, plan_copies
 from commitlake.pipelines.storage.log.park import LEVEL_LIST
@@ -22,18 +25,19 @@ from commitlake.pipelines.storage.rocketmq.flags import TRANSACTION_BITS
 from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX
 from commitlake.pipelines.storage.rocketmq.properties import property_value, without
 from commitlake.pipelines.storage.rocketmq.record import property_pair, with_store_host_bit
-from commitlake.pipelines.storage.rocketmq.settings import Settings
+from commitlake.pipelines.storage.rocketmq.settings import LONG_MAX, Settings
 from commitlake.pipelines.storage.store.plan import Plan
-from commitlake.pipelines.storage.store.row_filter import EVERY_ROW, RowFilter, between
+from commitlake.pipelines.storage.store.row_filter import EVERY_ROW, RowFilter, between, starts_with
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 
 REDRIVE = "redrive"
 # Separates a group's name from the redrive id in a claim. Neither can contain it.
 GROUP_SEPARATOR = "#"
-# The columns of a selected message that its new row needs, and those that `not_redriven` needs as well.
+EVERY_ORIGIN = ((0, LONG_MAX),)
+# The columns of a selected message that its new row needs, and those that decide whether it still gets one.
 _CHOSEN_COLUMNS = ("source_offset", "claim", "target", "original_topic", "original_queue", "order")
-PENDING_COLUMNS = (*_CHOSEN_COLUMNS, "once_per_group", "once_per_topic")
+PENDING_COLUMNS = (*_CHOSEN_COLUMNS, "origin_offset", "group", "is_dead", "once_per_group", "once_per_topic")
 # Delay and transaction properties of the source, which must not take effect again.
 REMOVED_PROPERTIES = (
     "DELAY", LEVEL_LIST, "REAL_TOPIC", "REAL_QID", "TRAN_MSG", "TIMER_DELAY_SEC", "TIMER_DELAY_MS", "TIMER_DELIVER_MS",
@@ -57,28 +61,54 @@ def claim_without_group(claim: str) -> Column:
 def not_redriven(
     snapshot: Snapshot, rows: DataFrame, spans: Sequence[Span], within: RowFilter = EVERY_ROW
 ) -> DataFrame:
-    """Drop the rows from `select_messages` that an earlier redrive has dealt with.
+    """Drop the rows from `RedriveSource` that an earlier redrive has dealt with.
 
     Args:
-        spans: Ranges that cover the rows' offsets.
+        spans: Ranges that cover the rows' `origin_offset`.
         within: The part of the log to search.
     """
     if (earlier := _earlier_redrives(snapshot, spans, within)) is None:
         return rows
     has_same_id = claim_without_group("claim") == claim_without_group("earlier_claim")
-    is_done = (
-        (F.col("claim") == F.col("earlier_claim"))
-        | ((has_same_id | F.col("once_per_group")) & _reaches_same_group())
-        | (F.col("once_per_topic") & (F.col("target") == F.col("earlier_target")))
+    has_same_target = F.col("target") == F.col("earlier_target")
+    is_revived = (F.col("earlier_offset") > F.col("source_offset")) & (
+        ((has_same_id | F.col("once_per_group")) & _reaches_same_group())
+        | (F.col("once_per_topic") & has_same_target)
     )
-    return rows.join(earlier, (F.col("source_offset") == F.col("earlier_source")) & is_done, "left_anti")
+    is_done = (
+        (F.col("source_offset") == F.col("earlier_source")) & (F.col("claim") == F.col("earlier_claim"))
+    ) | F.when(F.col("is_dead"), is_revived).otherwise(has_same_id & has_same_target)
+    return rows.join(earlier, (F.col("origin_offset") == F.col("earlier_origin")) & is_done, "left_anti")
+
+
+def with_cancelled_flag(
+    snapshot: Snapshot, rows: DataFrame, spans: Sequence[Span] = EVERY_ORIGIN
+) -> DataFrame | None:
+    """Add `is_cancelled`: whether a row's message is cancelled in its `group` or in all. None if none can be."""
+    if (cancellations := read_cancellations(snapshot, spans)) is None:
+        return None
+    groups = cancellations.groupBy("origin_offset").agg(
+        F.collect_set(F.coalesce("group", F.lit(""))).alias("gone")
+    )
+    is_cancelled = F.coalesce(F.arrays_overlap("gone", F.array("group", F.lit(""))), F.lit(False))
+    return (
+        rows.join(groups.hint("merge"), "origin_offset", "left")
+        .withColumn("is_cancelled", is_cancelled)
+        .drop("gone")
+    )
+
+
+def without_cancelled(snapshot: Snapshot, rows: DataFrame, spans: Sequence[Span] = EVERY_ORIGIN) -> DataFrame:
+    flagged = with_cancelled_flag(snapshot, rows, spans)
+    return rows if flagged is None else flagged.where("NOT is_cancelled").drop("is_cancelled")
 
 
 def count_repeats(snapshot: Snapshot, pending: DataFrame, spans: Sequence[Span]) -> int:
     """Count the rows from `not_redriven` that another redrive has sent to the same consumers."""
     if (earlier := _earlier_redrives(snapshot, spans)) is None:
         return 0
-    is_repeat = (F.col("source_offset") == F.col("earlier_source")) & _reaches_same_group()
+    is_since = ~F.col("is_dead") | (F.col("earlier_offset") > F.col("source_offset"))
+    is_repeat = (F.col("origin_offset") == F.col("earlier_origin")) & is_since & _reaches_same_group()
     return pending.join(earlier, is_repeat, "left_semi").count()
 
 
@@ -86,49 +116,61 @@ def _earlier_redrives(
     snapshot: Snapshot, spans: Sequence[Span], within: RowFilter = EVERY_ROW
 ) -> DataFrame | None:
     """Read the redrives of the messages in `spans`. None if metadata shows that there is none."""
-    of_sources = within & between("claim") & RowFilter({"source_offset": spans})
-    if not snapshot.may_have(COMMITLOG, of_sources):
+    of_messages = within & starts_with("claim", REDRIVE) & RowFilter({"origin_offset": spans})
+    if not snapshot.may_have(COMMITLOG, of_messages):
         return None
-    redrives = snapshot.read(COMMITLOG, of_sources).where(F.col("purpose") == REDRIVE)
-    return redrives.selectExpr(
-        "source_offset AS earlier_source", "claim AS earlier_claim", "topic AS earlier_target"
-    )
+    return snapshot.read(COMMITLOG, of_messages).selectExpr(
+        "origin_offset AS earlier_origin", "source_offset AS earlier_source", "physical_offset AS earlier_offset",
+        "claim AS earlier_claim", "topic AS earlier_target",
+    )  # fmt: skip
 
 
 def _reaches_same_group() -> Column:
     """Compare `target` with `earlier_target`. A group reads both the original topic and its retry topic."""
     target, earlier_target, original = F.col("target"), F.col("earlier_target"), F.col("original_topic")
+    is_own = F.coalesce(
+        earlier_target == F.concat(F.lit(RETRY_PREFIX), "group"), earlier_target.startswith(RETRY_PREFIX)
+    )
     return (
         (target == earlier_target)
-        | ((target == original) & earlier_target.startswith(RETRY_PREFIX))
+        | ((target == original) & is_own)
         | ((earlier_target == original) & target.startswith(RETRY_PREFIX))
     )
 
 
 @dataclass(frozen=True)
-class PendingRedrive(Selection):
-    """The selected messages that had yet to be redriven at a version of the log.
-
-    Attributes:
-        rows: Rows from `in_key_order`, with at least PENDING_COLUMNS.
-        count: Their number.
-        spans: Offset ranges that cover them.
-        claims: Their distinct claims, sorted. A message has several if it is an oversized dead letter of several groups.
-        append_seq: The log's transaction version at which they were pending.
-        topics: The configuration of each target.
-    """
+class RedriveSelection(Selection):
+    """The `count` rows that `plan_redrive` appends again, and offset ranges that cover them."""
 
     rows: DataFrame
     count: int
     spans: Sequence[Span]
+    settings: Settings
+
+
+@dataclass(frozen=True)
+class PendingRedrive(RedriveSelection):
+    """The selected messages that had yet to be redriven at a version of the log.
+
+    Attributes:
+        rows: Rows from `in_key_order`, with at least PENDING_COLUMNS.
+        spans: Ranges that cover their `origin_offset`.
+        claims: Their distinct claims, sorted. A record has several if it is dropped or oversized in several groups.
+        append_seq: The log's transaction version at which they were pending.
+        topics: The configuration of each target.
+    """
+
     claims: Sequence[str]
     append_seq: int
     topics: Mapping[str, TopicConfig]
-    settings: Settings
 
     def choose(self, snapshot: Snapshot) -> DataFrame:
-        rows = not_redriven(snapshot, self.rows, self.spans, between("append_seq", self.append_seq + 1))
-        columns = [F.lit(REDRIVE).alias("purpose")]
+        later, purpose = between("append_seq", self.append_seq + 1), F.lit(REDRIVE)
+        rows = not_redriven(snapshot, self.rows, self.spans, later)
+        may_be_cancelled = snapshot.may_have(COMMITLOG, later & starts_with("claim", CANCEL))
+        if may_be_cancelled and (flagged := with_cancelled_flag(snapshot, rows, self.spans)) is not None:
+            rows, purpose = flagged, F.when(~F.col("is_cancelled"), REDRIVE)
+        columns = [purpose.alias("purpose")]
         if len(self.claims) > 1:
             rank = F.array_position(F.lit(list(self.claims)), F.col("claim"))
             columns.append(rank.cast("int").alias("rank"))
@@ -138,23 +180,28 @@ class PendingRedrive(Selection):
         return with_oversized_marked(redriven_copies(rows, self.topics, self.settings), self.settings)
 
     def is_overtaken(self, snapshot: Snapshot, staged: StagedRows) -> bool:
-        """A redrive with any id may count, so `choose` has to decide again."""
-        later = staged.later_copies(snapshot)
-        return later is not None and staged.meet(later.where(F.col("purpose") == REDRIVE), "source_offset")
+        """A redrive with any id or a cancellation may count, so `choose` has to decide again."""
+        later = (
+            staged.later & starts_with("claim", CANCEL, REDRIVE) & RowFilter({"origin_offset": self.spans})
+        )
+        return snapshot.may_have(COMMITLOG, later) and staged.meet(
+            snapshot.read(COMMITLOG, later), "origin_offset"
+        )
 
 
 class RedriveStep(TypedDict):
     redriven: int
     oversized: int
-    more: Backlog[PendingRedrive] | None
+    cancelled: int
+    more: Backlog[RedriveSelection] | None
 
 
 def plan_redrive(
     snapshot: Snapshot,
-    pending: PendingRedrive,
+    pending: RedriveSelection,
     now_ms: int,
     append_id: str,
-    backlog: Backlog[PendingRedrive] | None = None,
+    backlog: Backlog[RedriveSelection] | None = None,
     limit: int | None = None,
 ) -> Plan[RedriveStep]:
     """Plan one append that republishes selected messages, oldest first, skipping those already done. See `commit_copies`.
@@ -168,12 +215,15 @@ def plan_redrive(
     if backlog is not None:
         planned, more = backlog.plan_next(snapshot, now_ms, append_id)
     elif pending.count > (limit or FEW_COPIES):
-        return Plan((), {"redriven": 0, "oversized": 0, "more": Backlog(pending, limit)})
+        return Plan((), RedriveStep(redriven=0, oversized=0, cancelled=0, more=Backlog(pending, limit)))
     else:
         chosen, more = pending.choose(snapshot).toArrow(), None
         planned = plan_copies(snapshot, chosen, pending.copy, now_ms, append_id, leaves_out_too_large=True)
-    redriven = planned.rows_by_purpose.get(REDRIVE, 0)
-    return Plan(planned.writes, {"redriven": redriven, "oversized": len(planned.too_large), "more": more})
+    redriven, oversized = sum(planned.rows_by_purpose.values()), len(planned.too_large)
+    return Plan(
+        planned.writes,
+        RedriveStep(redriven=redriven, oversized=oversized, cancelled=planned.passed_over, more=more),
+    )
 
 
 def redriven_copies(rows: DataFrame, topics: Mapping[str, TopicConfig], settings: Settings) -> DataFrame:

@@ -1,10 +1,11 @@
-"""The redrive operation: publish dead letters, or any other messages in the log, again."""
+"""The redrive operation: give failed messages another attempt now, or publish any messages in the log again."""
 
 import re
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from functools import partial
 
 from pyspark.sql import DataFrame, Row
 from pyspark.sql import functions as F
@@ -12,31 +13,41 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.retry.redrive import (
+    EVERY_ORIGIN,
     PENDING_COLUMNS,
     PendingRedrive,
+    RedriveSelection,
+    RedriveStep,
     count_repeats,
     default_redrive_id,
     not_redriven,
     plan_redrive,
+    without_cancelled,
+)
+from commitlake.pipelines.messaging.retry.redrive_messages import (
+    one_per_message,
+    with_deliveries,
+    with_final_failures,
+    without_brokers_repeats,
 )
 from commitlake.pipelines.messaging.retry.redrive_order import Originals, in_key_order, oldest, order_warnings
+from commitlake.pipelines.messaging.retry.redrive_retries import PendingRetries, plan_attempts_now
 from commitlake.pipelines.messaging.retry.redrive_selection import (
+    RedriveSource,
     Routing,
     ended_discards,
     listed,
-    select_messages,
-    still_parked,
-    without_other_records,
 )
 from commitlake.pipelines.messaging.retry.redrive_topics import target_topics
 from commitlake.pipelines.reading.query.predicate_warnings import warn_of_misses
+from commitlake.pipelines.storage.encodings.retry_positions import is_position_row
 from commitlake.pipelines.storage.log.backlog import FEW_COPIES, commit_copies
 from commitlake.pipelines.storage.log.claims import Span
 from commitlake.pipelines.storage.metadata.deleted_groups import deleted_groups
 from commitlake.pipelines.storage.metadata.groups import read_groups
 from commitlake.pipelines.storage.metadata.topic_warnings import commit_topics
 from commitlake.pipelines.storage.metadata.topics import Topics, plan_make_topics, read_topics
-from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC
+from commitlake.pipelines.storage.rocketmq.names import DEAD_LETTER_PREFIX, DISCARD_TOPIC
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.result import PYTHON_ONLY, OperationResult
@@ -54,18 +65,21 @@ class RedriveResult(OperationResult):
     """The outcome of a redrive.
 
     Attributes:
-        matched: Messages selected, including those skipped or already redriven.
-        redriven: Messages appended; 0 in a dry run.
+        matched: Messages selected: the sum of the four other counts, or of what they would be in a dry run. A message
+            that goes to several groups counts for each.
+        redriven: Copies appended; 0 in a dry run.
+        hurried: Pending retries that were made due now; 0 in a dry run.
         already: Messages that an earlier run had redriven.
-        skipped: Other records of the selected dead letters, such as their originals; discarded half messages whose
+        skipped: Messages left alone, such as consumed, waiting, scheduled and cancelled ones; discarded half messages whose
             transaction had in fact ended; and messages too large for their target.
         redrive_id: The id. The appended rows have the claim `redrive:ID`.
         other_groups: Consumer groups that did not fail on the messages but receive them too.
-        selection: `message_id`, `topic`, `queue_id` and `target` of the selected messages, in log order.
+        selection: `message_id`, `topic`, `queue_id` and `target` of the records selected for a copy, in log order.
     """
 
     matched: int
     redriven: int
+    hurried: int
     already: int
     skipped: int
     redrive_id: str
@@ -84,28 +98,32 @@ def redrive(
     limit: int | None = None,
     dry_run: bool = False,
 ) -> RedriveResult:
-    """Publish dead letters, or any other messages in the log, again.
+    """Give failed messages another attempt now, or publish any messages in the log again.
 
-    A dead letter or a retry goes only to the group that failed on it, through that group's retry topic. Any other message
-    returns to its topic. Messages that shared a queue keep their order, and a warning says if a key's order is in doubt.
+    `where` matches rows, and the redrive acts on their messages. A message gets one copy, with the usual retries, in each
+    group in which it is a dead letter or was dropped. If its retry is pending, that retry becomes due now instead. A matched
+    retry or dead letter selects its message only in its own group. A discarded transaction returns to its topic. Other
+    messages need `all_groups` or `to_topic`. Scheduled and cancelled messages and open transactions are always left alone.
 
-    Idempotent: a dead letter or a discarded transaction is redriven once, however `where` selects it, and without its
-    message's other records. Any other message is redriven once per redrive id.
+    Messages that shared a queue keep their order, and a warning says if a key's order is in doubt.
+
+    Idempotent: a dead letter, a dropped message or a discarded transaction is redriven once, however `where` selects it.
+    Any other message is published once per redrive id.
 
     Args:
         where: A SQL predicate over the view `messages`, such as `topic = '%DLQ%shipping'`. It can also use
             `error`, a dead letter's last error, as in `error LIKE 'ConnectionError%'`.
-        all_groups: Return dead letters and retries to their original topic, so that every group receives them again.
+        all_groups: Publish one copy of each message, even a consumed one, to its original topic, where every group
+            receives it.
         group_only: Refuse the redrive if `where` also matches messages that no group has failed on.
-        to_topic: Publish everything that `where` matches to this topic.
+        to_topic: Publish one copy of each message, even a consumed one, to this topic.
         redrive_id: The idempotency key. A new one redrives dead letters again. Default: derived from `where`, `group_only`
             and `to_topic`.
         limit: Redrive at most this many messages, those with the oldest originals first. The next call resumes after them.
         dry_run: Validate and report without writing.
 
     Raises:
-        BadInput: If the predicate is invalid or matches pending messages, if a target topic is not writable, or if a dead
-            letter's group does not exist.
+        BadInput: If the predicate is invalid, if a target topic is not writable, or if a dead letter's group does not exist.
     """
     routing = Routing(to_topic, all_groups, group_only)
     _validate(routing, redrive_id, limit)
@@ -128,21 +146,25 @@ def _redrive(
     expect_master(snapshot)
     expect_not_mirror(snapshot)
     with sql_errors():  # the predicate may fail on a value
-        rows = select_messages(snapshot, where, f"redrive:{name}", routing, has_own_id)
-        # The log is then searched only once. Unlike with a checkpoint, the result's `selection` outlives this cache.
-        matched = _routes(_cached(cache, rows))
-        if _count(matched) > FEW_COPIES:
-            rows = in_bulk(rows)
-        warn_of_misses(context, snapshot, where, bool(matched))
-        _expect_groups(matched)
-        rows, routes = _without_skipped(context, snapshot, rows, matched, routing)
-        skipped = _count(matched) - _count(routes)
+        source = RedriveSource(snapshot, f"redrive:{name}", routing, has_own_id)
+        matched = source.matching(where)
+        # The predicate is then evaluated only once. Unlike with a checkpoint, the result's `selection` outlives this cache.
+        routes = _routes(_cached(cache, matched))
+        if _count(routes) > FEW_COPIES:
+            matched = in_bulk(matched)
+        warn_of_misses(context, snapshot, where, bool(routes))
+        _expect_groups(routes)
+        retries = PendingRetries()
+        if routes and routing.prefers_group:
+            retries = PendingRetries.of(snapshot, matched, context.now_ms, partial(_cached, cache))
+        rows, routes = _to_copy(context, source, cache, matched, routes, retries)
+        skipped = 0 if rows is matched else _count_left_alone(matched, rows, retries)
         pending, originals = _pending_in_order(snapshot, cache, rows, routes, keeps_all=limit is not None)
         count = sum(each.messages for each in originals)
         if limit is not None:
             rows = pending = oldest(pending, count, limit)
             routes, count = _routes(rows), min(count, limit)
-        _expect_not_pending(snapshot, rows, routes)
+            retries = retries.first(limit - count)
     if routing.prefers_group and not routing.group_only:
         _expect_receivers(snapshot, routes, originals)
     topics, missing = target_topics(context.store.snapshot(), {route.target for route in routes})
@@ -155,7 +177,7 @@ def _redrive(
             "reach the same consumers again. Commands that share a --redrive-id redrive each message once."
         )
     _warn_of_order(context, snapshot, originals, topics)
-    redriven = oversized = new = 0
+    redriven = oversized = cancelled = new = 0
     if dry_run:
         _list_routes(context, routes)
         new = count
@@ -163,16 +185,15 @@ def _redrive(
         if missing:
             commit_topics(context, lambda snapshot: plan_make_topics(snapshot, missing))
         claims, version = sorted({route.claim for route in routes}), snapshot.transaction_version(COMMITLOG)
-        chosen = PendingRedrive(
-            pending, count, _spans(routes), claims, version, topics, context.store.settings
+        copies = PendingRedrive(
+            pending, count, _spans(routes), context.store.settings, claims, version, topics
         )
-        totals = commit_copies(
-            context,
-            lambda snapshot, backlog: plan_redrive(snapshot, chosen, context.now_ms, context.run_id, backlog),
-            ("redriven", "oversized"),
-        )
-        redriven, oversized = totals["redriven"], totals["oversized"]
-        new = redriven + oversized
+        totals = _commit(context, copies)
+        redriven, oversized, cancelled = totals["redriven"], totals["oversized"], totals["cancelled"]
+        new = redriven + oversized + cancelled
+    hurried = _hurry(context, retries, dry_run)
+    if skipped:
+        _explain_skipped(context, skipped, routing, is_all=not (selected or retries.count))
     if oversized:
         context.warn(
             f"Skipped {plural(oversized, 'message')} that would exceed the segment size or the properties limit in the "
@@ -182,14 +203,50 @@ def _redrive(
         context.info(
             f"{plural(already, 'message was', 'messages were')} redriven before; a new --redrive-id sends them again"
         )
-    others = _other_groups(snapshot, routes) if new > oversized and not routing.prefers_group else []
+    others = (
+        _other_groups(snapshot, routes) if new > oversized + cancelled and not routing.prefers_group else []
+    )
     if others:
         context.info(
             f"other groups {'would' if dry_run else 'will'} receive these messages too: {', '.join(others)}"
         )
-    return RedriveResult(
-        selected + skipped, redriven, already, skipped + oversized, name, others, listed(rows)
+    total = selected + retries.count + skipped
+    skipped += oversized + cancelled + (0 if dry_run else retries.count - hurried)
+    return RedriveResult(total, redriven, hurried, already, skipped, name, others, listed(rows))
+
+
+def _commit(context: JobContext, chosen: RedriveSelection) -> RedriveStep:
+    return commit_copies(
+        context,
+        lambda snapshot, backlog: plan_redrive(snapshot, chosen, context.now_ms, context.run_id, backlog),
+        ("redriven", "oversized", "cancelled"),
     )
+
+
+def _hurry(context: JobContext, retries: PendingRetries, dry_run: bool) -> int:
+    """Make pending retries due now. Returns their number, without those that another job has delivered meanwhile."""
+    if dry_run:
+        if retries.count:
+            context.info(f"{plural(retries.count, 'pending retry', 'pending retries')} would become due now")
+        return 0
+    for group in sorted({row.group for row in retries.in_place}):
+        context.commit(
+            partial(plan_attempts_now, group=group, retries=retries.in_place, now_ms=context.now_ms)
+        )
+    return len(retries.in_place) + (
+        0 if retries.parked is None else _commit(context, retries.parked)["redriven"]
+    )
+
+
+def _explain_skipped(context: JobContext, skipped: int, routing: Routing, is_all: bool) -> None:
+    """Say why matched messages were left alone. That is a warning if the redrive does nothing else."""
+    reason = "Scheduled and cancelled messages, and open or rolled-back transactions, are not published."
+    if routing.prefers_group:
+        reason = (
+            "Without --all-groups or --to-topic, a redrive acts only on dead letters, dropped messages, pending retries "
+            "and discarded transactions. Scheduled and cancelled messages are never redriven."
+        )
+    (context.warn if is_all else context.info)(f"Skipping {plural(skipped, 'message')}. {reason}")
 
 
 def _validate(routing: Routing, redrive_id: str | None, limit: int | None) -> None:
@@ -221,8 +278,8 @@ def _routes(rows: DataFrame) -> list[Row]:
         F.count("*").alias("messages"),
         F.bool_or("is_parked").alias("has_parked"),
         F.bool_or("is_dead").alias("is_dead"),
+        F.bool_or(F.expr("NOT has_lineage AND (is_dead OR `group` IS NOT NULL)")).alias("has_unlinked"),
         F.min("origin_offset").alias("first_origin"),
-        F.min("source_offset").alias("first_source"),
         F.max("source_offset").alias("last_source"),
     )
     return sorted(counts.collect(), key=lambda route: (route.topic, route.target or ""))
@@ -241,27 +298,67 @@ def _count(routes: Sequence[Row]) -> int:
 
 
 def _spans(routes: Sequence[Row]) -> list[Span]:
-    """Return a range of offsets that covers the selected messages."""
-    first = min((route.first_source for route in routes), default=0)
+    """Return a range of offsets that covers the selected records and their originals."""
+    first = min((route.first_origin for route in routes), default=0)
     return [(first, max((route.last_source for route in routes), default=0))]
 
 
-def _without_skipped(
-    context: JobContext, snapshot: Snapshot, rows: DataFrame, routes: list[Row], routing: Routing
+def _to_copy(
+    context: JobContext,
+    source: RedriveSource,
+    cache: ExitStack,
+    matched: DataFrame,
+    routes: list[Row],
+    retries: PendingRetries,
 ) -> tuple[DataFrame, list[Row]]:
-    """Exclude the selected records that would repeat a message, and return the remaining rows and routes."""
-    if routing.to_topic is None and {route.is_dead for route in routes} == {True, False}:
-        before, rows = _count(routes), without_other_records(rows)
-        routes = _routes(rows)
-        if others := before - _count(routes):
-            context.warn(
-                f"Skipping {plural(others, 'other record')} of the selected dead letters or discarded transactions, such "
-                "as originals and retries. To publish an original again, select only its topic."
-            )
+    """Choose the records to copy, one per message and target, and return them with their routes.
+
+    Each step runs only if it can apply, so distinct dead letters are not shuffled, and the result is then `matched` itself.
+    """
+    snapshot, rows, spans = source.snapshot, matched, _spans(routes)
+    if not source.routing.prefers_group:
+        if any(route.has_parked for route in routes):
+            rows = with_deliveries(source, rows)
+        if any(route.has_unlinked for route in routes) and not all(route.is_dead for route in routes):
+            rows = without_brokers_repeats(rows)
+    elif not all(route.is_dead for route in routes):
+        rows, spans = with_final_failures(source, rows), [*EVERY_ORIGIN]
+    if retries.messages is not None:
+        rows = rows.join(retries.messages, ["origin_offset", "group"], "left_anti")
     if any(route.topic == DISCARD_TOPIC for route in routes):
-        rows, ended = _without_ended_transactions(context, snapshot, rows)
-        routes = _routes(rows) if ended else routes
-    return rows, routes
+        rows = _without_ended_transactions(context, snapshot, rows)
+    if (rows := without_cancelled(snapshot, rows, spans)) is not matched:
+        routes = _routes(_cached(cache, rows))
+    narrowed = _without_broadcasts(context, snapshot, rows, routes) if source.routing.prefers_group else rows
+    if _count(routes) > 1 and rows.select("origin_offset").distinct().count() < _count(routes):
+        narrowed = one_per_message(snapshot, narrowed)
+    return (rows, routes) if narrowed is rows else (narrowed, _routes(_cached(cache, narrowed)))
+
+
+def _without_broadcasts(
+    context: JobContext, snapshot: Snapshot, rows: DataFrame, routes: Sequence[Row]
+) -> DataFrame:
+    """Exclude, with a warning, the messages that broadcasting groups have dropped."""
+    dropping = {
+        route.group for route in routes if route.group and not route.topic.startswith(DEAD_LETTER_PREFIX)
+    }
+    offsets = (row for group in dropping for row in snapshot.rows(CONSUMER_OFFSETS, group=group))
+    groups = sorted({row.group for row in offsets if row.client_id and not is_position_row(row)})
+    for group in groups:
+        context.warn(
+            f"Group {group} broadcasts and reads no retry queue, so its dropped messages cannot be redriven to it alone. "
+            "--all-groups publishes them again, to every client of every group."
+        )
+    is_dropped = F.col("group").isin(*groups) & ~F.col("topic").startswith(DEAD_LETTER_PREFIX)
+    return rows.where(F.col("group").isNull() | ~is_dropped) if groups else rows
+
+
+def _count_left_alone(matched: DataFrame, copied: DataFrame, retries: PendingRetries) -> int:
+    """Count the matched messages that get neither a copy nor an earlier retry."""
+    left = matched.select("origin_offset").subtract(copied.select("origin_offset"))
+    return (
+        left if retries.messages is None else left.join(retries.messages, "origin_offset", "left_anti")
+    ).count()
 
 
 def _pending_in_order(
@@ -278,12 +375,10 @@ def _pending_in_order(
             return ordered
         return _cached(cache, ordered if keeps_all else ordered.select(*PENDING_COLUMNS, "chosen_at"))
 
-    spans, first_origin = _spans(routes), min((route.first_origin for route in routes), default=0)
+    spans = _spans(routes)
     looked_up = {route.original_topic for route in routes if route.original_topic != route.topic}
     pending = not_redriven(snapshot, rows, spans) if routes else rows.limit(0)
-    return in_key_order(
-        snapshot, pending, read_topics(snapshot), looked_up, (first_origin, spans[0][1]), keep
-    )
+    return in_key_order(snapshot, pending, read_topics(snapshot), looked_up, spans[0], keep)
 
 
 def _warn_of_order(
@@ -298,37 +393,20 @@ def _warn_of_order(
         context.warn(warning)
 
 
-def _without_ended_transactions(
-    context: JobContext, snapshot: Snapshot, rows: DataFrame
-) -> tuple[DataFrame, int]:
-    """Exclude transactional messages that a broker discarded although they were committed or rolled back.
-
-    Warns about them, and returns the remaining rows and the number excluded.
-    """
+def _without_ended_transactions(context: JobContext, snapshot: Snapshot, rows: DataFrame) -> DataFrame:
+    """Exclude, with a warning, the messages that a broker discarded although they were committed or rolled back."""
     ended = ended_discards(snapshot)
     counts: dict[bool, int] = dict(
         rows.join(ended, "source_offset").groupBy("is_committed").count().collect()
     )
     if not counts:
-        return rows, 0
+        return rows
     total = sum(counts.values())
     context.warn(
         f"Skipping {plural(total, 'message')} in {DISCARD_TOPIC} whose transaction ended although the broker discarded "
         f"it: {counts.get(True, 0):,} committed and {counts.get(False, 0):,} rolled back."
     )
-    return rows.join(ended, "source_offset", "left_anti"), total
-
-
-def _expect_not_pending(snapshot: Snapshot, rows: DataFrame, routes: Sequence[Row]) -> None:
-    if any(route.has_parked for route in routes) and (
-        pending := still_parked(snapshot, rows).limit(3).collect()
-    ):
-        raise BadInput(
-            "--where matches scheduled or half messages that are still pending, for example at physical offset "
-            f"{', '.join(str(row.source_offset) for row in pending)}. They would be delivered twice: by "
-            "this redrive, and again when they are due or committed. Change --where to exclude their topics.",
-            code="REDRIVE_MATCHES_PENDING",
-        )
+    return rows.join(ended, "source_offset", "left_anti")
 
 
 def _expect_receivers(snapshot: Snapshot, routes: Sequence[Row], pending: Sequence[Originals]) -> None:

@@ -71,7 +71,7 @@ def in_key_order(
     """Add `order` (the sort key), `original_queue` and `chosen_at` to selected messages, and summarize their originals.
 
     Args:
-        rows: Rows from `select_messages`.
+        rows: Rows from `RedriveSource`.
         topics: The store's topics.
         looked_up: The original topics of the rows that are not in that topic themselves, such as dead letters.
         span: Physical offsets that include every row and its `origin_offset`.

@@ -1,7 +1,8 @@
-"""Select the messages of a redrive, find their target topics, and detect those that must not be published again."""
+"""Match the rows of a redrive's predicate, and find their groups and target topics."""
 
 import re
 from dataclasses import dataclass
+from functools import cached_property
 
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
@@ -17,6 +18,7 @@ from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, TRANSACTION_B
 from commitlake.pipelines.storage.rocketmq.imported import MARKED_OFFSETS_SQL, has_imports, is_imported
 from commitlake.pipelines.storage.rocketmq.message_ids import message_id_sql
 from commitlake.pipelines.storage.rocketmq.names import (
+    CANCELLATION_TOPIC,
     DEAD_LETTER_PREFIX,
     DISCARD_TOPIC,
     HALF_TOPIC,
@@ -30,7 +32,7 @@ from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.scratch import in_bulk
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.views.read import messages_of, read_view
+from commitlake.pipelines.storage.views.read import messages_of
 from commitlake.pipelines.storage.views.read_only_sql import (
     expect_predicate,
     is_predicate_over,
@@ -76,78 +78,104 @@ class Routing:
         return retry_topic if self.group_only else F.coalesce(retry_topic, "original_topic")
 
 
-def select_messages(
-    snapshot: Snapshot, where: str, claim: str, routing: Routing, has_own_id: bool
-) -> DataFrame:
-    """Return the messages that match a predicate, except those that this redrive appended itself.
+@dataclass(frozen=True)
+class RedriveSource:
+    """The log's rows as a redrive sees them.
 
-    Args:
+    Attributes:
+        claim: `redrive:ID`. The rows that this redrive has appended are left out, unless they have failed in place.
         has_own_id: Whether the user chose the redrive id, so that redrives with other ids do not count.
-
-    Returns:
-        `source_offset`, `claim`, `topic`, `queue_id`, `store_host`, `is_parked`, `is_dead` (a dead letter or a
-        discarded transaction), `group` (null unless the row is a retry or dead letter), `original_topic` and `target`. To
-        find the original, also `has_lineage`, `origin_offset` (never null), `unique_key` and `real_queue_id` (its queue, if
-        a property names it). `once_per_topic` and `once_per_group` say which redrives with other ids count.
-
-    Raises:
-        BadInput: If `where` is not a predicate over the columns of the view `messages` and `error`.
     """
-    spark = snapshot.store.spark
-    expect_predicate(spark, "--where", where)
-    messages = messages_of(snapshot, snapshot.read(COMMITLOG), _STORED)
-    searched = messages if is_predicate_over(messages, where) else _with_errors(snapshot, messages)
-    matched = matching_rows(searched, "--where", where, "the view messages").drop("error")
-    if oversized := _count_oversized(snapshot):
-        matched = _with_oversized(snapshot, messages, matched, where, routing.prefers_group, oversized)
-    # Failures compress so well that Spark would broadcast millions of them.
-    if oversized > FEW_COPIES or (searched is not messages and not _has_few_failures(snapshot)):
-        matched = in_bulk(matched)
-    topic, properties = F.col("topic"), F.col("properties")
-    is_internal = topic.isin(SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC, DISCARD_TOPIC)
-    origin = F.coalesce(
-        F.expr(original_topic_sql("`group`")), F.when(is_internal, properties["REAL_TOPIC"]), topic
-    )
-    # A retry that waited for its backoff is in the schedule topic.
-    waited_for = F.when(
-        is_internal & properties["REAL_TOPIC"].startswith(RETRY_PREFIX), properties["REAL_TOPIC"]
-    )
-    group = F.coalesce(F.expr(GROUP_SQL), F.substring(waited_for, len(RETRY_PREFIX) + 1, INT_MAX))
-    is_dead = topic.startswith(DEAD_LETTER_PREFIX) | (topic == DISCARD_TOPIC)
-    own_claim = F.lit(claim)
-    if (
-        oversized and routing.prefers_group
-    ):  # several groups can share the log row of an oversized dead letter
-        of_group = F.concat_ws(GROUP_SEPARATOR, own_claim, "group")
-        own_claim = F.when(F.col("queue_offset").isNull(), of_group).otherwise(own_claim)
-    return (
-        _with_pop_group(snapshot, matched.where(~claim_without_group("claim").eqNullSafe(claim)))
-        .transform(split_method)
-        .withColumn("properties", _routing_properties())
-        .transform(split_method)
-        .withColumn("group", group)
-        .withColumn("original_topic", origin)
-        .select(
-            F.col("physical_offset").alias("source_offset"),
-            own_claim.alias("claim"),
-            "topic",
-            "queue_id",
-            "store_host",
-            F.col("origin_offset").isNotNull().alias("has_lineage"),
-            F.coalesce("origin_offset", "physical_offset").alias("origin_offset"),
-            properties["UNIQ_KEY"].alias("unique_key"),
-            F.when(
-                properties["REAL_TOPIC"] == F.col("original_topic"), properties["REAL_QID"].try_cast("int")
-            ).alias("real_queue_id"),
-            (is_parking_topic(topic) & F.col("due_ms").isNotNull()).alias("is_parked"),
-            is_dead.alias("is_dead"),
-            (is_dead & F.lit(not has_own_id)).alias("once_per_topic"),
-            (is_dead & F.lit(not has_own_id and routing.to_topic is None)).alias("once_per_group"),
-            "group",
-            "original_topic",
-            routing.target().alias("target"),
+
+    snapshot: Snapshot
+    claim: str
+    routing: Routing
+    has_own_id: bool
+
+    @cached_property
+    def messages(self) -> DataFrame:
+        return messages_of(self.snapshot, self.snapshot.read(COMMITLOG), _STORED)
+
+    def matching(self, where: str) -> DataFrame:
+        """Return the `described` rows that match a predicate.
+
+        Raises:
+            BadInput: If `where` is not a predicate over the columns of the view `messages` and `error`.
+        """
+        snapshot, messages = self.snapshot, self.messages
+        expect_predicate(snapshot.store.spark, "--where", where)
+        searched = messages if is_predicate_over(messages, where) else _with_errors(snapshot, messages)
+        matched = matching_rows(searched, "--where", where, "the view messages").drop("error")
+        if oversized := _count_oversized(snapshot):
+            dead = _matching_oversized(snapshot, messages, where, oversized)
+            matched = matched.unionByName(dead, allowMissingColumns=True)
+        # Failures compress so well that Spark would broadcast millions of them.
+        if oversized > FEW_COPIES or (searched is not messages and not _has_few_failures(snapshot)):
+            matched = in_bulk(matched)
+        return self.described(matched)
+
+    def described(self, rows: DataFrame) -> DataFrame:
+        """Reduce rows of `messages` to the columns that route them. Cancellations and transaction markers are left out.
+
+        Args:
+            rows: They may have `failed_group`, which has dropped the record or keeps it as an oversized dead letter.
+
+        Returns:
+            `source_offset`, `claim`, `topic`, `queue_id`, `store_host`, `is_parked`, `is_dead` (a dead letter, a dropped
+            message or a discarded transaction), `group` (null unless the row is a group's retry or failure),
+            `original_topic` and `target`. To find the original, also `has_lineage`, `origin_offset` (never null),
+            `unique_key`, `body_crc` and `real_queue_id` (its queue, if a property names it). `once_per_topic` and
+            `once_per_group` say which redrives with other ids count.
+        """
+        topic, properties, routing = F.col("topic"), F.col("properties"), self.routing
+        failed_group = F.col("failed_group") if "failed_group" in rows.columns else F.lit(None).cast("string")
+        is_internal = topic.isin(SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC, DISCARD_TOPIC)
+        origin = F.coalesce(
+            F.expr(original_topic_sql("`group`")), F.when(is_internal, properties["REAL_TOPIC"]), topic
         )
-    )
+        # A retry that waited for its backoff is in the schedule topic.
+        waited_for = F.when(
+            is_internal & properties["REAL_TOPIC"].startswith(RETRY_PREFIX), properties["REAL_TOPIC"]
+        )
+        group = F.coalesce(
+            failed_group, F.expr(GROUP_SQL), F.substring(waited_for, len(RETRY_PREFIX) + 1, INT_MAX)
+        )
+        is_dead = topic.startswith(DEAD_LETTER_PREFIX) | (topic == DISCARD_TOPIC) | failed_group.isNotNull()
+        claim = F.lit(self.claim)
+        if routing.prefers_group:  # several groups can have failed on one record
+            claim = F.concat_ws(GROUP_SEPARATOR, claim, failed_group)
+        is_own = claim_without_group("claim").eqNullSafe(self.claim)
+        rows = rows.where((failed_group.isNotNull() | ~is_own) & ~topic.isin(CANCELLATION_TOPIC, OP_TOPIC))
+        return (
+            _with_pop_group(self.snapshot, rows)
+            .transform(split_method)
+            .withColumn("properties", _routing_properties())
+            .transform(split_method)
+            .withColumn("group", group)
+            .withColumn("original_topic", origin)
+            .select(
+                F.col("physical_offset").alias("source_offset"),
+                claim.alias("claim"),
+                "topic",
+                "queue_id",
+                "store_host",
+                F.col("origin_offset").isNotNull().alias("has_lineage"),
+                F.coalesce("origin_offset", "physical_offset").alias("origin_offset"),
+                properties["UNIQ_KEY"].alias("unique_key"),
+                "body_crc",
+                F.when(
+                    properties["REAL_TOPIC"] == F.col("original_topic"),
+                    properties["REAL_QID"].try_cast("int"),
+                ).alias("real_queue_id"),
+                (is_parking_topic(topic) & F.col("due_ms").isNotNull()).alias("is_parked"),
+                is_dead.alias("is_dead"),
+                (is_dead & F.lit(not self.has_own_id)).alias("once_per_topic"),
+                (is_dead & F.lit(not self.has_own_id and routing.to_topic is None)).alias("once_per_group"),
+                "group",
+                "original_topic",
+                routing.target().alias("target"),
+            )
+        )
 
 
 def listed(rows: DataFrame) -> DataFrame:
@@ -204,60 +232,21 @@ def _with_errors(snapshot: Snapshot, messages: DataFrame) -> DataFrame:
     return messages.join(errors, is_cause & is_dead, "left").drop("failed_offset", "failed_claim")
 
 
-def without_other_records(rows: DataFrame) -> DataFrame:
-    """Drop the other records of the selected dead letters and discarded transactions, such as originals and retries.
+def _matching_oversized(snapshot: Snapshot, messages: DataFrame, where: str, count: int) -> DataFrame:
+    """Match the dead letters that were too large to copy to their dead-letter topic, and add their `failed_group`.
 
-    A predicate on a key or a body matches all of a message's records. A broker's records share only their unique key.
-    """
-    dead = rows.where("is_dead")
-    key = ["original_topic", "unique_key"]
-    others = (
-        rows.where("NOT is_dead")
-        .join(dead.select("origin_offset"), "origin_offset", "left_anti")
-        .join(dead.where("NOT has_lineage").select(*key), key, "left_anti")
-    )
-    return dead.unionByName(others)
-
-
-def _with_oversized(
-    snapshot: Snapshot, messages: DataFrame, matched: DataFrame, where: str, per_group: bool, count: int
-) -> DataFrame:
-    """Extend a redrive's selection with dead letters that were too large to copy to their dead-letter topic.
-
-    The predicate is evaluated as if they were in that topic. A message is selected once, or with `per_group` once per
-    group that failed on it. `count` is from `_count_oversized`.
+    The predicate is evaluated as if they were in that topic. `count` is from `_count_oversized`.
     """
     failures = oversized_failures(snapshot).selectExpr(
         "source_offset AS physical_offset", "`group` AS failed_group", "failed_ms", "error"
     )
-    dead = (
+    columns = (f"{_OVERSIZED_COLUMNS.get(name, name)} AS {name}" for name in messages.columns)
+    return (
         messages.join(F.broadcast(failures) if count <= FEW_COPIES else failures, "physical_offset")
         .where("failed_ms >= store_timestamp")
-        .selectExpr(
-            *(f"{_OVERSIZED_COLUMNS.get(name, name)} AS {name}" for name in messages.columns), "error"
-        )
+        .selectExpr(*columns, "error", "failed_group")
         .where(F.expr(where))
         .drop("error")
-        .dropDuplicates(["physical_offset", "topic"] if per_group else ["physical_offset"])
-    )
-    is_replaced = F.col("physical_offset") == F.col("dead_offset")
-    if per_group:  # a group can fail on another group's dead letter, which remains that group's too
-        is_replaced &= ~F.col("topic").startswith(DEAD_LETTER_PREFIX) | (
-            F.col("topic") == F.col("dead_topic")
-        )
-    places = dead.selectExpr("physical_offset AS dead_offset", "topic AS dead_topic")
-    return matched.join(places, is_replaced, "left_anti").unionByName(dead)
-
-
-def still_parked(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
-    """Return the selected rows that await their due time or transaction. A redrive would deliver them twice."""
-    pending = (
-        read_view(snapshot, "scheduled_messages")
-        .select("physical_offset")
-        .unionByName(read_view(snapshot, "half_messages").select("physical_offset"))
-    )
-    return rows.where("is_parked").join(
-        pending.withColumnRenamed("physical_offset", "source_offset"), "source_offset", "left_semi"
     )
 
 

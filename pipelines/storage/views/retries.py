@@ -6,7 +6,13 @@ has enableRetryTopicV2, and their retries have no RETRY_TOPIC property.
 
 from collections.abc import Mapping
 
-from commitlake.pipelines.storage.encodings.retry_positions import SURVEYED_QUEUES_SQL
+from commitlake.pipelines.storage.encodings.cancel_claims import CANCEL, IS_CANCELLATION_SQL
+from commitlake.pipelines.storage.encodings.retry_positions import (
+    BEHIND_SQL,
+    SLOWEST_SQL,
+    SURVEYED_QUEUES_SQL,
+    SURVEYED_TO_SQL,
+)
 from commitlake.pipelines.storage.rocketmq.names import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from commitlake.pipelines.storage.rocketmq.redaction import HAS_CONTENT_SQL
 from commitlake.pipelines.storage.rocketmq.times import timestamp_sql
@@ -100,19 +106,31 @@ OVERSIZED_COLUMNS: Mapping[str, str] = {
 
 _ORIGINAL_ID = "coalesce(properties['ORIGIN_MESSAGE_ID'], properties['DLQ_ORIGIN_MESSAGE_ID'])"
 
+
+def _is_cancelled(group: str) -> str:
+    """Build a SQL condition on `claims`, the array of the claims on a message."""
+    return f"coalesce(arrays_overlap(claims, array('{CANCEL}', concat('{CANCEL}:', {group}))), false)"
+
+
+_OWN_POSITION = f"get(filter(behind, it -> it.origin = {original_topic_sql('retry_group')}), 0).next_offset"
+# A cancellation does not change a retry that the group has already been called with.
+_IS_UNREAD = f"coalesce(greatest(committed, least(surveyed_to, {_OWN_POSITION})) <= queue_offset, true)"
+
 # Both views filter the log rather than read `consume_queue`, so they include undispatched rows.
 # A retry is several appends away from the row that failed, so it is matched by origin and attempt. An attempt number
 # repeats after a reset or redrive; the latest failure before the retry applies.
 RETRIES = View(
     "retries",
-    "The retries of consumer groups, each with the error that caused it. A redriven message is not a retry.",
+    "The retries of consumer groups, each with the error that caused it, and whether it was cancelled before its call. A "
+    "redriven message is not a retry.",
     f"""
-SELECT /*+ MERGE(failure) */
+SELECT /*+ MERGE(failure, cancellation, skip) */
     retry_group AS `group`,
     {original_topic_sql("retry_group")} AS original_topic,
     {_ORIGINAL_ID} AS original_message_id,
     retry.* EXCEPT (retry_group),
-    failure.error
+    failure.error,
+    skipped_offset IS NOT NULL OR {_is_cancelled("retry_group")} AND {_IS_UNREAD} AS cancelled
 FROM (
     SELECT message.*, {GROUP_SQL} AS retry_group
     FROM {{messages}} AS message
@@ -128,21 +146,38 @@ LEFT JOIN (
 ) AS failure
     ON failed_group = retry_group AND failed_origin = origin_offset AND attempt = reconsume_times
    AND failed_ms < store_timestamp AND coalesce(store_timestamp <= next_ms, true)
+LEFT JOIN (
+    SELECT origin_offset AS cancelled_origin, collect_set(claim) AS claims
+    FROM {{commitlog}} AS log
+    WHERE {IS_CANCELLATION_SQL}
+    GROUP BY origin_offset
+) AS cancellation ON cancelled_origin = coalesce(origin_offset, physical_offset)
+LEFT JOIN (
+    SELECT DISTINCT source_offset AS skipped_offset, `group` AS skipping FROM {{skips}} AS skipped WHERE reason = 'cancelled'
+) AS skip ON skipped_offset = physical_offset AND skipping = retry_group
+LEFT JOIN (
+    SELECT `group` AS reader, topic AS read_topic, queue_id AS read_queue,
+           {SLOWEST_SQL} AS committed, {SURVEYED_TO_SQL} AS surveyed_to, {BEHIND_SQL} AS behind
+    FROM {{consumer_offsets}} AS offsets
+    GROUP BY `group`, topic, queue_id
+) AS offsets ON reader = retry_group AND read_topic = topic AND read_queue = queue_id
 """,
 )
 
 _DEAD_GROUP = f"substring(topic, {len(DEAD_LETTER_PREFIX) + 1})"
 
-# Several groups can share the row of an oversized dead letter, so a redrive to another group's retry topic does not count.
-_LAST_REDRIVE = f"""array_max(filter(redrives, redrive ->
-        NOT (oversized AND startswith(redrive.target, '{RETRY_PREFIX}')
-             AND redrive.target <> concat('{RETRY_PREFIX}', {_DEAD_GROUP}))))"""
+# A message gets one copy for all its dead letters, so any later redrive that reaches the group counts. Several groups can
+# share the row of an oversized dead letter, so its redrive to another group's retry topic does not count.
+_LAST_REDRIVE = f"""array_max(filter(redrives, redrive -> redrive.physical_offset > dead.physical_offset AND (
+        redrive.target IN (concat('{RETRY_PREFIX}', {_DEAD_GROUP}), {original_topic_sql(_DEAD_GROUP)})
+        OR redrive.source_offset = dead.physical_offset
+           AND NOT (oversized AND startswith(redrive.target, '{RETRY_PREFIX}')))))"""
 
 # The condition on `segment` lets Spark skip the second scan of the log if there is no oversized dead letter. Their
 # failures are broadcast, because they are rare, and a merge join would shuffle the whole log for one of them.
 DEAD_LETTERS = View(
     "dead_letters",
-    "Messages that a consumer group stopped retrying, with the last error and whether they were redriven.",
+    "Messages that a consumer group stopped retrying, with the last error and whether they were redriven or cancelled.",
     f"""
 WITH failure AS (
     SELECT `group` AS failed_group, source_offset AS failed_offset, claim AS failed_claim, failed_ms, outcome, error
@@ -168,14 +203,16 @@ SELECT /*+ MERGE(redriven_rows) */
     dead.*,
     {_LAST_REDRIVE} IS NOT NULL AS redriven,
     {timestamp_sql(f"{_LAST_REDRIVE}.stored_ms")} AS redriven_time,
-    {_LAST_REDRIVE}.target AS redriven_to
+    {_LAST_REDRIVE}.target AS redriven_to,
+    {_LAST_REDRIVE} IS NULL AND {_is_cancelled(_DEAD_GROUP)} AS cancelled
 FROM dead
 LEFT JOIN (
-    SELECT source_offset AS redriven_offset,
-           collect_list(struct(physical_offset, store_timestamp AS stored_ms, topic AS target)) AS redrives
+    SELECT origin_offset AS acted_on, collect_set(claim) FILTER (WHERE {IS_CANCELLATION_SQL}) AS claims,
+           collect_list(struct(physical_offset, store_timestamp AS stored_ms, topic AS target, source_offset))
+               FILTER (WHERE purpose = 'redrive') AS redrives
     FROM {{commitlog}} AS log
-    WHERE purpose = 'redrive'
-    GROUP BY source_offset
-) AS redriven_rows ON redriven_offset = physical_offset
+    WHERE purpose = 'redrive' OR {IS_CANCELLATION_SQL}
+    GROUP BY origin_offset
+) AS redriven_rows ON acted_on = coalesce(origin_offset, physical_offset)
 """,
 )

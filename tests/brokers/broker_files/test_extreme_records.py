@@ -139,6 +139,7 @@ def test_commands_accept_extreme_record_values(
         "redrive",
         "--where",
         "topic = 'orders' AND queue_id = 1",
+        "--all-groups",
         "--redrive-id",
         "again",
         "--now",

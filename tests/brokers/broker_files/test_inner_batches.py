@@ -69,7 +69,7 @@ def test_copied_inner_batch_takes_one_offset_per_message(harness: Callable[..., 
         },
     )
     assert store.deliver(START_MS + 1_000)["delivered"] == 2
-    again = ("--where", "unique_key IN ('a', 'b') AND topic = 'T'", "--redrive-id", "again")
+    again = ("--where", "unique_key IN ('a', 'b') AND topic = 'T'", "--all-groups", "--redrive-id", "again")
     assert store.job("redrive", START_MS + 2_000, *again).result["redriven"] == 2
     offsets = [row.physical_offset for row in store.rows() if row.topic == "T"]
     failed = store.input(*[{"physical_offset": offset, "delay_level": 1} for offset in offsets])

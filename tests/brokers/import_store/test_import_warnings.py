@@ -205,7 +205,7 @@ def test_invalid_names_are_reported_and_create_no_metadata(
     assert (pulled.exit_status, json.loads(pulled.lines[0])["body_text"]) == (0, "hidden"), pulled.stderr
     # No job makes such a topic either.
     where = ("--where", "body_text = 'hidden'")
-    for target in ((), ("--to-topic", "T.dots")):
+    for target in (("--all-groups",), ("--to-topic", "T.dots")):
         moved = commitlake("redrive", "--store", store.uri, *where, *target)
         assert (moved.exit_status, "--to-topic" in moved.stderr) == (
             2,
@@ -241,7 +241,7 @@ def test_topic_without_write_queues_is_reported(commitlake: Commitlake, store: S
         assert f"topic {name} has no write queues" in put.stderr
     kept = commitlake("put_messages", "--store", store.uri, "--input", rows, "--on-bad", "quarantine")
     assert (kept.exit_status, kept.result["rejected"], kept.result["appended"]) == (0, 1, 0), kept.stderr
-    for target in ((), ("--to-topic", "new")):
+    for target in (("--all-groups",), ("--to-topic", "new")):
         moved = commitlake("redrive", "--store", store.uri, "--where", "topic = 'T'", *target)
         assert (moved.exit_status, "has no write queues" in moved.stderr) == (2, True), moved.stderr
     assert "new" not in {row.topic for row in table_rows(store, "topics")}

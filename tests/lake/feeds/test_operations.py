@@ -232,6 +232,11 @@ def test_redriven_change_is_not_applied_again(harness):
     feed = Feed(harness())
     feed.append(person("INSERT", (1, "a")), person("DELETE", (1, "a")), person("INSERT", (2, "b")))
     feed.refresh()
-    assert feed.harness.job("redrive", START_MS, "--where", "physical_offset = 0").result["redriven"] == 1
+    assert (
+        feed.harness.job("redrive", START_MS, "--where", "physical_offset = 0", "--all-groups").result[
+            "redriven"
+        ]
+        == 1
+    )
     feed.append(person("INSERT", (3, "c")))
     assert (feed.refresh().written, feed.rows()) == (1, [(2, "b"), (3, "c")])

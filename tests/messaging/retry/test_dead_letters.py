@@ -93,13 +93,13 @@ def test_predicate_on_a_key_redrives_only_the_dead_letter(harness):
     store, now = harness(), START_MS + 60_000
     dead = dead_letter(store)
     first = store.job("redrive", now, "--where", "unique_key = 'a'").result
-    assert (first["matched"], first["redriven"], first["skipped"]) == (4, 1, 3)
-    assert store.job("redrive", now, "--where", "true", "--all-groups").result["already"] == 1
+    assert (first["matched"], first["redriven"], first["skipped"]) == (1, 1, 0)
+    assert store.job("redrive", now, *DEAD, "--all-groups").result["already"] == 1
     assert redriven(store) == [("%RETRY%g", dead.physical_offset)]
     again = ("redrive", now, *DEAD, "--redrive-id", "again")
     assert [store.job(*again).result["redriven"] for _ in range(2)] == [1, 0]
-    store.job("redrive", now, "--where", "purpose IN ('retry', 'deliver')")
-    assert [topic for topic, _ in redriven(store)] == ["%RETRY%g"] * 4
+    assert store.job("redrive", now, "--where", "purpose IN ('retry', 'deliver')").result["already"] == 1
+    assert [topic for topic, _ in redriven(store)] == ["%RETRY%g"] * 2
     store.assert_log_invariants()
 
 

@@ -7,6 +7,7 @@ import pytest
 from commitlake.pipelines.messaging.retry import redrive, redrive_operation, redrive_order, redrive_selection
 from commitlake.pipelines.storage.log import backlog
 from tests.harness import START_MS, raw
+from tests.storage.log.test_cancelled import cancel_records
 
 pytestmark = pytest.mark.slow
 
@@ -60,19 +61,20 @@ def test_log_equals_that_of_the_driver(harness, monkeypatch, spark):
     assert spark.sparkContext._jsc.getPersistentRDDs().size() <= cached
 
 
-def test_append_skips_a_dead_letter_that_another_id_has_taken_since_the_staging(harness, monkeypatch):
+def test_append_skips_dead_letters_that_were_redriven_or_cancelled_since_the_staging(harness, monkeypatch):
     store, stage_copies = with_dead_letters(harness(), 4), backlog.stage_copies
-    (taken,) = (row for row in store.rows() if (row.topic, row.body) == ("%DLQ%g", b"2"))
+    _, taken, _, cancelled = (row for row in store.rows() if row.topic == "%DLQ%g")
 
     def overtaken(*arguments):
         monkeypatch.setattr(backlog, "stage_copies", stage_copies)
         staged = stage_copies(*arguments)
         lineage = {"source_offset": taken.physical_offset, "purpose": "redrive", "claim": "redrive:other"}
-        store.append({"topic": "T", "body": b"other", **lineage})
+        store.append({"topic": "T", "body": b"other", "origin_offset": taken.origin_offset, **lineage})
+        cancel_records(store.store, START_MS, (cancelled.physical_offset, "g"))
         return staged
 
     use_executors(monkeypatch, 2)
     monkeypatch.setattr(backlog, "stage_copies", overtaken)
     result = store.job("redrive", START_MS, "--where", "topic = '%DLQ%g' AND error IS NULL").result
-    assert (result["redriven"], result["already"]) == (3, 1)
-    assert [row.body for row in redriven(store)] == [b"other", b"0", b"1", b"3"]
+    assert (result["redriven"], result["already"], result["skipped"]) == (2, 1, 1)
+    assert [row.body for row in redriven(store)] == [b"other", b"1", b"3"]

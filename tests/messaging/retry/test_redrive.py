@@ -43,10 +43,8 @@ def test_dead_letters_are_redriven_to_all_groups_once(harness: Callable[..., Sto
     assert store.rows()[-1].topic == "V"
     mistyped = store.job("redrive", START_MS + 3, *elsewhere[:-1], "v", exit_status=2)
     assert mistyped.result["error_code"] == "TOPIC_NOT_FOUND"
-    assert (
-        store.job("redrive", START_MS + 4, "--where", "unique_key = 'c' AND topic = 'T'").result["redriven"]
-        == 1
-    )
+    to_all = ("--where", "unique_key = 'c'", "--all-groups")
+    assert [store.job("redrive", START_MS + 4, *to_all).result["redriven"] for _ in range(2)] == [1, 0]
     assert place(store.rows()[-1]) == ("T", 2)  # it stays in its queue
     store.assert_log_invariants()
 
@@ -75,8 +73,6 @@ def test_redriven_message_belongs_to_its_new_topic(harness: Callable[..., StoreH
 def test_invalid_redrive_is_rejected(harness: Callable[..., StoreHarness]) -> None:
     store = harness()
     store.put(START_MS, {"topic": "T", "delay_level": 3})
-    run = store.job("redrive", START_MS, "--where", "queue_id >= 0", exit_status=2)
-    assert (run.result["error_code"], "offset 0" in run.stderr) == ("REDRIVE_MATCHES_PENDING", True)
     run = store.job("redrive", START_MS, "--where", "no_such_column = 1", exit_status=2)
     assert "--where is not a valid predicate over the view messages" in run.stderr
     run = store.job("redrive", START_MS, "--where", "topic", exit_status=2)
@@ -115,7 +111,7 @@ def test_redrive_maps_a_missing_queue_to_an_existing_one(
             for queue in (1, 2, 3, 9)
         ]
     )
-    store.job("redrive", START_MS + 1, "--where", "topic = 'T'")
+    store.job("redrive", START_MS + 1, "--where", "topic = 'T'", "--all-groups")
     copies = store.rows()[4:]
     assert place(copies[0]) == ("T", 1)
     assert {copy.queue_id for copy in copies} <= {0, 1}

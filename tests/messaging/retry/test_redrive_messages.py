@@ -1,0 +1,204 @@
+"""A redrive acts on the messages that its predicate's rows belong to, according to their state in each group."""
+
+from functools import partial
+
+import pytest
+
+from commitlake.pipelines.maintenance.retention.losses import group_losses
+from commitlake.pipelines.messaging.retry import redrive, redrive_operation
+from commitlake.pipelines.storage.log import backlog
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.schemas import FAILURES
+from tests.harness import START_MS, raw
+from tests.messaging.consume.listeners import Listeners
+from tests.storage.log.test_cancelled import cancel_records
+
+pytestmark = pytest.mark.slow
+
+HOUR_MS = 3_600_000
+SCHEDULE = "SCHEDULE_TOPIC_XXXX"
+ORIGINALS = "topic = 'T'"
+
+
+@pytest.fixture
+def listeners(tmp_path, monkeypatch):
+    return Listeners(tmp_path, monkeypatch)
+
+
+def originals(store, *keys):
+    return store.append(*({"body": key.encode(), "properties": raw(UNIQ_KEY=key)} for key in keys))
+
+
+def derived(row, topic, purpose, claim, properties="", **columns):
+    origin = row.physical_offset if row.origin_offset is None else row.origin_offset
+    return {
+        "topic": topic, "body": row.body, "properties": raw(UNIQ_KEY=row.body.decode(), RETRY_TOPIC="T") + properties,
+        "source_offset": row.physical_offset, "origin_offset": origin, "purpose": purpose, "claim": claim, **columns,
+    }  # fmt: skip
+
+
+def dead(row, group, generation=0):
+    return derived(row, f"%DLQ%{group}", "dead_letter", f"group:{group}#{generation}", reconsume_times=17)
+
+
+def backoff(row, group):
+    target = raw(DELAY=1, REAL_TOPIC=f"%RETRY%{group}", REAL_QID=0)
+    return derived(
+        row, SCHEDULE, "retry", f"group:{group}#0", target, due_ms=START_MS + HOUR_MS, reconsume_times=1
+    )
+
+
+def counts(store, where, *options):
+    """Redrive, and return the counts that are not zero."""
+    result = store.job("redrive", START_MS, "--where", where, *options).result
+    found = {name: result[name] for name in ("redriven", "hurried", "already", "skipped") if result[name]}
+    assert result["matched"] == sum(found.values())
+    return found
+
+
+def appended(store, purpose="redrive"):
+    return [(row.topic, row.body.decode()) for row in store.rows() if row.purpose == purpose]
+
+
+def consume(store, listeners, listener, *options):
+    store.job("dispatch", START_MS)
+    store.job(
+        "consume", START_MS, "--group", "g", "--topic", "T", "--listener", listeners.name(listener), *options
+    )
+    return [(entry[3], entry[4]) for entry in listeners.handed()]
+
+
+def test_each_group_gets_one_copy_or_an_earlier_retry(harness):
+    store = harness()
+    for group in "gh":
+        store.job("topics", START_MS, "create-group", group)
+    both, twice, retrying, _ = originals(store, "both", "twice", "retrying", "fine")
+    scheduled = {
+        "topic": SCHEDULE,
+        "properties": raw(REAL_TOPIC="T", REAL_QID=0),
+        "due_ms": START_MS + HOUR_MS,
+    }
+    store.append(
+        dead(both, "g"), dead(both, "h"), dead(twice, "g"), dead(twice, "g", 1), backoff(twice, "h"),
+        backoff(retrying, "g"), backoff(retrying, "h"), scheduled,
+    )  # fmt: skip
+    assert counts(store, "topic = '%DLQ%h'") == {"redriven": 1}
+    assert counts(store, "properties['REAL_TOPIC'] = '%RETRY%g'") == {"hurried": 1}
+    assert (appended(store), appended(store, "deliver")) == (
+        [("%RETRY%h", "both")],
+        [("%RETRY%g", "retrying")],
+    )
+
+    assert counts(store, ORIGINALS) == {"redriven": 2, "hurried": 2, "already": 1, "skipped": 1}
+    assert counts(store, "true") == {"already": 3, "skipped": 3}
+    assert appended(store)[1:] == [("%RETRY%g", "both"), ("%RETRY%g", "twice")]
+    assert store.store.dead_letters.where("NOT redriven").isEmpty()
+    attempts = {(row.purpose, row.reconsume_times) for row in store.rows() if row.topic.startswith("%RETRY%")}
+    assert attempts == {("redrive", 0), ("deliver", 1)}
+    assert store.deliver(START_MS + HOUR_MS)["delivered"] == 1
+
+
+def test_publishing_gives_one_copy_per_message(harness):
+    store = harness()
+    both, revived = originals(store, "both", "revived")
+    delayed = {"topic": SCHEDULE, "properties": raw(REAL_TOPIC="T", REAL_QID=0), "due_ms": START_MS}
+    *_, letter, due, _ = store.append(
+        dead(both, "g"), dead(both, "h"), dead(revived, "g"), delayed | {"body": b"due"},
+        delayed | {"due_ms": START_MS + HOUR_MS},
+    )  # fmt: skip
+    store.append(
+        derived(letter, "%RETRY%g", "redrive", "redrive:earlier"), derived(due, "T", "deliver", "settle")
+    )
+    imported = raw(UNIQ_KEY="imported", RETRY_TOPIC="T")
+    store.append(
+        *({"topic": topic, "body": b"imported", "properties": imported} for topic in ("T", "%RETRY%g"))
+    )
+
+    assert counts(store, "true", "--all-groups")["redriven"] == 4
+    assert counts(store, "true", "--all-groups")["already"] == 4
+    assert appended(store)[1:] == [("T", key) for key in ("both", "revived", "due", "imported")]
+    assert store.store.dead_letters.where("NOT redriven").isEmpty()
+    assert counts(store, f"topic = '{SCHEDULE}'", "--to-topic", "V") == {"redriven": 1, "skipped": 1}
+    assert appended(store)[5:] == [("V", "due")]
+
+
+def test_original_selects_a_brokers_dead_letter(harness):
+    store = harness()
+    originals(store, "a")
+    store.append(
+        *(
+            {"topic": "%DLQ%g", "body": key.encode(), "properties": raw(UNIQ_KEY=key, RETRY_TOPIC="T")}
+            for key in "ab"
+        )
+    )
+    counts(store, ORIGINALS)
+    assert appended(store) == [("%RETRY%g", "a")]
+
+
+def test_cancelled_messages_are_left_alone_and_shown_as_cancelled(harness):
+    store = harness()
+    everywhere, in_g, retrying, queued = originals(store, "everywhere", "in g", "retrying", "queued")
+    store.append(
+        dead(everywhere, "g"), dead(in_g, "g"), dead(in_g, "h"), backoff(retrying, "g"),
+        *(derived(queued, f"%RETRY%{group}", "deliver", f"settle {group}") for group in "gh"),
+    )  # fmt: skip
+    cancelled = ((everywhere, None), (in_g, "g"), (retrying, "g"), (queued, "g"))
+    cancel_records(store.store, START_MS, *((row.physical_offset, group) for row, group in cancelled))
+    shown = store.store.dead_letters.select("group", "unique_key", "cancelled").collect()
+    assert sorted(shown) == [("g", "everywhere", True), ("g", "in g", True), ("h", "in g", False)]
+    assert sorted(store.store.retries.select("group", "cancelled").collect()) == [("g", True), ("h", False)]
+    losses = group_losses(store.store.snapshot(), 0)
+    assert {group: lost["dead_letters"] for group, lost in losses.items() if lost["dead_letters"]} == {"h": 1}
+
+    assert counts(store, "true") == {"redriven": 1, "skipped": 3}
+    refused = store.job("redrive", START_MS, "--where", "topic = '%DLQ%g'", "--all-groups")
+    assert (refused.result["skipped"], "cancelled" in refused.stderr) == (2, True)
+    assert (appended(store), appended(store, "deliver")[2:]) == ([("%RETRY%h", "in g")], [])
+
+
+def test_staged_retries_are_delivered_once_and_within_the_limit(harness, monkeypatch):
+    store, stage_copies = harness(), backlog.stage_copies
+    parked = store.append(*(backoff(row, "g") for row in originals(store, "a", "b", "c", "d")))
+
+    def overtaken(*arguments):
+        monkeypatch.setattr(backlog, "stage_copies", stage_copies)
+        staged = stage_copies(*arguments)
+        store.append(derived(parked[1], "%RETRY%g", "deliver", "settle"))
+        return staged
+
+    monkeypatch.setattr(redrive_operation, "FEW_COPIES", 1)
+    monkeypatch.setattr(redrive_operation, "plan_redrive", partial(redrive.plan_redrive, limit=2))
+    monkeypatch.setattr(backlog, "stage_copies", overtaken)
+    assert counts(store, ORIGINALS, "--limit", 3) == {"hurried": 2, "skipped": 1}
+    assert [body for _, body in appended(store, "deliver")] == ["b", "a", "c"]
+
+
+def test_group_without_retry_queues_receives_its_dropped_message(harness, listeners):
+    store = harness()
+    store.fill(START_MS, {"topic": "T", "queue_id": 0, "body": "later"})
+    store.job("topics", START_MS, "create-group", "g", "--retry-queues", 0)
+    assert consume(store, listeners, "by_body") == [("later", 0)]
+    assert counts(store, ORIGINALS) == {"redriven": 1}
+    assert counts(store, "true") == {"already": 1}
+    assert consume(store, listeners, "by_body") == [("later", 0)]
+    assert counts(store, ORIGINALS) == {"redriven": 1}  # it was dropped again
+
+
+def test_dropped_broadcast_is_not_sent_to_a_retry_queue(harness, listeners):
+    store = harness()
+    store.fill(START_MS, {"topic": "T", "queue_id": 0})
+    consume(store, listeners, "accept", "--model", "broadcasting", "--client-id", "c")
+    failure = ("g", 0, 1, START_MS, "down", 0, "group:g#0", "dropped")
+    commit(store.store, lambda at: Plan((at.append(FAILURES, [failure]),)))
+    run = store.job("redrive", START_MS, "--where", ORIGINALS)
+    assert (run.result["skipped"], "g broadcasts" in run.stderr, appended(store)) == (1, True, [])
+
+
+def test_orderly_attempt_becomes_due_now(harness, listeners):
+    store, orderly = harness(), ("--orderly", "--suspend-current-queue-time-millis", 30_000)
+    store.fill(START_MS, {"topic": "T", "queue_id": 0, "body": "stuck"})
+    assert consume(store, listeners, "in_order", *orderly) == [("stuck", 0)]
+    assert counts(store, ORIGINALS) == {"hurried": 1}
+    assert consume(store, listeners, "in_order", *orderly) == [("stuck", 1)]
+    assert appended(store) == []
