@@ -20,7 +20,10 @@ from commitlake.pipelines.brokers.broker_files.rows import SegmentSplit, piece_r
 from commitlake.pipelines.brokers.broker_files.survey import fit_on_driver
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.maintenance.erase.incoming import redact_copies
+from commitlake.pipelines.storage.encodings.cancel_claims import CANCEL
 from commitlake.pipelines.storage.log.append import append_columns, log_offsets_after
+from commitlake.pipelines.storage.log.cancelled import SETTLE_FLAG
+from commitlake.pipelines.storage.log.claims import SETTLE
 from commitlake.pipelines.storage.log.one_row import last_row
 from commitlake.pipelines.storage.log.whole_import import can_import
 from commitlake.pipelines.storage.metadata.groups import QueueOfGroup
@@ -32,6 +35,7 @@ from commitlake.pipelines.storage.metadata.topics import (
     read_topics,
 )
 from commitlake.pipelines.storage.rocketmq.imported import IMPORT_PREFIX, ImportWatermark, watermark_queue
+from commitlake.pipelines.storage.rocketmq.names import CANCELLATION_TOPIC
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.commit import CommitResult
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets, bounds_write, read_log_offsets
@@ -177,7 +181,7 @@ def plan_import(snapshot: Snapshot, broker: BrokerStore, append_bytes: int) -> P
     rows = read_rows(
         snapshot.store.spark, log.directory, batch.pieces, waits(snapshot.store.settings)
     ).withColumns(append_columns(after.append_seq, append_id))
-    rows = redact_copies(snapshot, rows)
+    rows = redact_copies(snapshot, _with_settlements(rows))
     result: ImportedRange = {"to_offset": batch.to_offset, "segments": batch.segments, "log_offsets": after}
     result["bounds_version"] = snapshot.version(QUEUE_BOUNDS)
     return Plan(
@@ -185,6 +189,14 @@ def plan_import(snapshot: Snapshot, broker: BrokerStore, append_bytes: int) -> P
         result,
         is_import=True,
     )
+
+
+def _with_settlements(rows: DataFrame) -> DataFrame:
+    """Restore the claims that keep an exported store's cancelled timers from being delivered."""
+    settles = (F.col("topic") == CANCELLATION_TOPIC) & (F.col("flag") == SETTLE_FLAG)
+    source = F.col("prepared_transaction_offset")
+    lineage = {"source_offset": source, "origin_offset": source, "purpose": CANCEL, "claim": SETTLE}
+    return rows.withColumns({name: F.when(settles, value) for name, value in lineage.items()})
 
 
 def read_rows(

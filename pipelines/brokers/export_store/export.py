@@ -18,6 +18,7 @@ from commitlake.pipelines.brokers.broker_files.export_note import (
     parsed_note,
 )
 from commitlake.pipelines.brokers.broker_files.queue_files import CONSUME_QUEUE as QUEUES
+from commitlake.pipelines.brokers.export_store.cancelled import expect_nothing_revived
 from commitlake.pipelines.brokers.export_store.config import (
     CHECKPOINT,
     OFFSET_FILES,
@@ -145,7 +146,7 @@ class Export:
     """Exports one snapshot of a store to an empty directory, or updates an earlier export of the same store.
 
     Raises:
-        BadInput: If the directory contains anything else.
+        BadInput: If the directory contains anything else, or a broker would deliver a cancelled message.
     """
 
     def __init__(self, store: StoreTables, to: str, now_ms: int) -> None:
@@ -160,6 +161,8 @@ class Export:
         expect_exportable(self._snapshot, self.log_offsets.next_offset)
         self._note_found = self.to.found.read(NOTE)
         self._note = self._read_note()
+        self._settled = read_settled(self._snapshot, self.log_offsets)
+        expect_nothing_revived(self._snapshot, self._settled)
 
     @cached_property
     def from_offset(self) -> int:
@@ -253,8 +256,7 @@ class Export:
         if self.log_offsets.next_offset > self.from_offset or not index.holds(to, snapshot.store.settings):
             written, index = write_index(snapshot, to, index, self.from_offset)
             files += written.count()
-        settled = read_settled(snapshot, self.log_offsets)
-        config = dict(config_files(snapshot, self.log_offsets, settled, self._now_ms))
+        config = dict(config_files(snapshot, self.log_offsets, self._settled, self._now_ms))
         for path, content in config.items():
             to.write(path, [content])
             files += 1
@@ -280,7 +282,7 @@ class Export:
         to.delete(ABORT)
         to.delete(STAGING_DIRECTORY)
         return ExportSummary(
-            messages, segments, files + timer.files + 3, self.log_offsets.next_offset, settled
+            messages, segments, files + timer.files + 3, self.log_offsets.next_offset, self._settled
         )
 
     def _expect_no_hole(self) -> None:

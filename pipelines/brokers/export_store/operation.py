@@ -7,9 +7,11 @@ from datetime import datetime
 from enum import StrEnum
 
 from commitlake.pipelines.brokers.export_store.export import Export
-from commitlake.pipelines.brokers.export_store.rows import MessageSelection, write_rows
+from commitlake.pipelines.brokers.export_store.rows import MessageSelection, count_cancelled, write_rows
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.storage.encodings.retry_positions import retry_positions
+from commitlake.pipelines.storage.log.cancelled import cancellation_count
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.metadata.unique_windows import format_window, unique_windows
 from commitlake.pipelines.storage.rocketmq.names import LIGHT_PREFIX
@@ -39,6 +41,7 @@ class ExportStoreResult(OperationResult):
         next_offset: Log end offset of the export. None for the row formats.
         properties_trimmed: Messages in a broker export that lack some properties, because those exceeded a broker's
             size limit. None if there are none.
+        cancelled: Cancelled messages that a row export has left out. None if there are none.
     """
 
     messages: int
@@ -46,6 +49,7 @@ class ExportStoreResult(OperationResult):
     segments: int | None = field(default=None, metadata=OMIT_IF_NONE)
     next_offset: int | None = field(default=None, metadata=OMIT_IF_NONE)
     properties_trimmed: int | None = field(default=None, metadata=OMIT_IF_NONE)
+    cancelled: int | None = field(default=None, metadata=OMIT_IF_NONE)
 
 
 def export_store(
@@ -63,6 +67,7 @@ def export_store(
 
     The `broker` format is incremental and always covers the whole log. The filters apply only to the row formats.
     Without a range of offsets or times, the rows include delayed messages and open transactions, which a put holds back.
+    Rows omit messages that are cancelled for all groups, and retries and dead letters that are cancelled in their group.
 
     Args:
         to: An empty directory or, for the `broker` format, an earlier export of this store.
@@ -74,7 +79,7 @@ def export_store(
         end: Latest store time, inclusive.
 
     Raises:
-        BadInput: If an argument is invalid, or the directory contains other data.
+        BadInput: If an argument is invalid, the directory has other data, or a broker would deliver a cancelled message.
         StoreError: If another export or a broker is using the directory.
     """
     if format not in tuple(ExportFormat):
@@ -91,7 +96,7 @@ def export_store(
     )
     warn_of_stray_space(context, str(to))
     if format != ExportFormat.BROKER:
-        return ExportStoreResult(*write_rows(context.store.snapshot(), selection, str(to), format))
+        return _export_rows(context, selection, str(to), format)
     if selection != MessageSelection():
         raise BadInput(
             "The broker format always exports the whole log. Use --topic, --from-offset, --to-offset, --begin and "
@@ -99,6 +104,18 @@ def export_store(
             code="CONFLICTING_OPTIONS",
         )
     return _export_broker_directory(context, str(to))
+
+
+def _export_rows(context: JobContext, selection: MessageSelection, to: str, format: str) -> ExportStoreResult:
+    snapshot = context.store.snapshot()
+    messages, files = write_rows(snapshot, selection, to, format)
+    cancelled, partly_cancelled = count_cancelled(snapshot, selection)
+    if partly_cancelled:
+        context.warn(
+            f"The export includes {plural(partly_cancelled, 'message')} cancelled only in some groups. Rows carry no "
+            "state of a group, so repeat those cancellations after a put."
+        )
+    return ExportStoreResult(messages, files, cancelled=cancelled or None)
 
 
 def _export_broker_directory(context: JobContext, to: str) -> ExportStoreResult:
@@ -133,6 +150,11 @@ def _export_broker_directory(context: JobContext, to: str) -> ExportStoreResult:
         context.warn(
             f"{topic} has unread retries of some topics. A broker tracks one offset per queue, so it resumes at the "
             "first of them and also repeats any later retries that the group has consumed for its other topics."
+        )
+    if cancellation_count(context.store.snapshot()):
+        context.warn(
+            "The exported offsets have passed the cancelled messages. In a broker, or after an import of this export, a "
+            "new group, a reset or a redrive would get those that are in a topic."
         )
     if blank := export.blank_records:
         context.warn(

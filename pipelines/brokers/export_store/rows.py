@@ -11,7 +11,9 @@ from commitlake.pipelines.brokers.broker_files.export_note import STAGING_DIRECT
 from commitlake.pipelines.brokers.export_store.directory import ExportDirectory, expect_outside_store, locked
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.retry.redrive import REMOVED_PROPERTIES
+from commitlake.pipelines.reading.query.cancelled import with_cancelled_flags
 from commitlake.pipelines.reading.query.waiting import parking_topics
+from commitlake.pipelines.storage.log.cancelled import cancellation_count
 from commitlake.pipelines.storage.rocketmq.flags import TRANSACTION_BITS
 from commitlake.pipelines.storage.rocketmq.names import SEND_FORBIDDEN
 from commitlake.pipelines.storage.rocketmq.properties import without
@@ -99,13 +101,22 @@ def _selected_rows(snapshot: Snapshot, part: MessageSelection) -> DataFrame:
     return rows.unionByName(waiting, allowMissingColumns=True)
 
 
+def count_cancelled(snapshot: Snapshot, part: MessageSelection) -> tuple[int, int]:
+    """Count the selected messages that are left out as cancelled, and those that are cancelled only in some groups."""
+    if not cancellation_count(snapshot):
+        return 0, 0
+    rows = with_cancelled_flags(snapshot, _selected_rows(snapshot, part))
+    ((cancelled, partly),) = rows.agg(F.count_if("is_cancelled"), F.count_if("is_partly_cancelled")).collect()
+    return cancelled, partly
+
+
 def _long(bound: int | None) -> int:
     """Clamp an offset or time filter to the range of a 64-bit integer."""
     return max(-LONG_MAX - 1, min(bound or 0, LONG_MAX))
 
 
 def write_rows(snapshot: Snapshot, part: MessageSelection, to: str, format: str) -> tuple[int, int]:
-    """Write the selected messages in log order, and return the numbers of messages and files.
+    """Write the selected messages in log order, except for cancelled ones, and return the numbers of messages and files.
 
     Raises:
         BadInput: If the directory contains anything but leftovers of an interrupted export.
@@ -151,7 +162,7 @@ def _write_rows(
     for name in names:
         if name != BEGUN:
             directory.delete(name)
-    rows = _selected_rows(snapshot, part)
+    rows = with_cancelled_flags(snapshot, _selected_rows(snapshot, part)).where(~F.col("is_cancelled"))
     ordered = rows.repartitionByRange("physical_offset").sortWithinPartitions("physical_offset")
     as_input(ordered, format).write.mode("append").format(FORMATS[format]).save(directory.for_spark)
     files, found = _part_files(directory), snapshot.store.spark.read.format(FORMATS[format])
