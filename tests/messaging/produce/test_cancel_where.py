@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from commitlake import BadInput, Store
+from commitlake import BadInput, ConsumeStatus, Store
 from commitlake.pipelines.messaging.produce import cancel_where
 from commitlake.pipelines.messaging.produce.cancel import cancel
 from commitlake.pipelines.storage.log import backlog, cancelled
@@ -130,7 +130,9 @@ def test_consumed_message_is_too_late_and_a_unique_timer_is_not_settled(harness)
     store.create_topic("T", unique_for="1d", now_ms=START_MS)
     scenario.put(START_MS, message("paid"), message("timer", delay_ms=HOUR_MS))
     store.dispatch(now_ms=START_MS)
-    store.consume(group="billing", topic="T", listener=lambda message: None, now_ms=START_MS)
+    store.consume(
+        group="billing", topic="T", listener=lambda message: ConsumeStatus.CONSUME_SUCCESS, now_ms=START_MS
+    )
     run = scenario.job("cancel", START_MS, "--where", ACME, "--all-groups")
     assert (run.result["matched"], run.result["cancelled"], run.result["too_late"]) == (2, 1, 1)
     assert "Too late for 1 " in run.stderr
