@@ -75,5 +75,6 @@ TYPES: dict[str, t.DataType] = {
     "boolean": t.BooleanType(),
     "binary": t.BinaryType(),
     "map": t.MapType(t.StringType(), t.StringType()),
+    "offsets": t.MapType(t.StringType(), t.LongType()),
     "strings": t.ArrayType(t.StringType()),
 }

@@ -5,11 +5,17 @@ from typing import TypedDict
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import nearest, plural
-from commitlake.pipelines.messaging.consume.offsets.committed import keyed_write
+from commitlake.pipelines.messaging.consume.offsets.committed import (
+    cursors_of,
+    filter_replacements,
+    keyed_write,
+)
+from commitlake.pipelines.messaging.consume.offsets.history import with_history
 from commitlake.pipelines.messaging.consume.retries.waiting import count_waiting, dead_letter_waiting
 from commitlake.pipelines.messaging.consume.subscriptions.stored import read_subscriptions
 from commitlake.pipelines.messaging.retry.send_back import expect_sending_back
 from commitlake.pipelines.reading.query.queues import expect_topic
+from commitlake.pipelines.storage.encodings.offset_changes import Cause, OffsetChange
 from commitlake.pipelines.storage.metadata.groups import (
     SubscriptionGroupConfig,
     plan_first_generation,
@@ -67,7 +73,7 @@ def unsubscribe(context: JobContext, *, group: str, topic: str, dry_run: bool = 
             "--dead-letter-retries`.",
             code="INVALID_OPTION",
         )
-    planned = plan_unsubscribe(snapshot, group, topic)
+    planned = plan_unsubscribe(snapshot, group, topic, context.now_ms)
     if not planned.writes:
         groups = read_groups(snapshot)
         if group not in groups:
@@ -81,7 +87,7 @@ def unsubscribe(context: JobContext, *, group: str, topic: str, dry_run: bool = 
         expect_sending_back(snapshot, SubscriptionGroupConfig(group))
     if dry_run:
         return UnsubscribeResult(**planned.result, dead_lettered=waiting.total if waiting else 0)
-    removed = context.commit(lambda snapshot: plan_unsubscribe(snapshot, group, topic)).result
+    removed = context.commit(lambda snapshot: plan_unsubscribe(snapshot, group, topic, context.now_ms)).result
     if dead := dead_letter_waiting(context, group, topic, f"the group unsubscribed from {topic}"):
         context.warn(
             f"{plural(dead, 'waiting retry', 'waiting retries')} of {topic} became dead letters of group {group}. "
@@ -90,7 +96,7 @@ def unsubscribe(context: JobContext, *, group: str, topic: str, dry_run: bool = 
     return UnsubscribeResult(**removed, dead_lettered=dead)
 
 
-def plan_unsubscribe(snapshot: Snapshot, group: str, topic: str) -> Plan[Removal]:
+def plan_unsubscribe(snapshot: Snapshot, group: str, topic: str, now_ms: int) -> Plan[Removal]:
     """Plan to delete a subscription, and then the group's offsets and blocking messages in that topic."""
     offsets = snapshot.rows(CONSUMER_OFFSETS, group=group, topic=topic)
     known = {(each.group, each.topic): each for each in read_subscriptions(snapshot)}
@@ -99,6 +105,14 @@ def plan_unsubscribe(snapshot: Snapshot, group: str, topic: str) -> Plan[Removal
     # Written even if there are no offsets, so that a consumer's first commit conflicts and sees the change.
     if writes or offsets:
         writes.append(keyed_write(snapshot, CONSUMER_OFFSETS, [], group, [topic], is_first=False))
+    if offsets:
+        # The filter gets a row of its own, which stays valid if only the subscription is deleted.
+        changes = filter_replacements(snapshot, group, topic)
+        ended = OffsetChange(Cause.UNSUBSCRIBE, 0)
+        changes += [
+            (*each, ended) for each in cursors_of(snapshot, group, topic) if each[2].offset is not None
+        ]
+        writes = list(with_history(snapshot, group, changes, writes, now_ms))
     if snapshot.rows(IN_FLIGHT, group=group, topic=topic):
         writes.append(keyed_write(snapshot, IN_FLIGHT, [], group, [topic], is_first=False))
     if writes:

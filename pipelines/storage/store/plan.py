@@ -1,7 +1,7 @@
 """Plans: descriptions of writes, computed from a snapshot and executed by `commit`."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, cast
 
 import pyarrow as pa
@@ -80,6 +80,13 @@ class Write:
     def competes(self) -> bool:
         """Whether the plan is made again if another writer commits first."""
         return self.after is not None and not self.may_lose
+
+    def following(self, earlier: Write) -> Write:
+        """Return this write as it must be planned if an `earlier` one of the same plan is committed first."""
+        if earlier.table is not self.table or self.after is None:
+            return self
+        after = self.after + 1 if self.key == earlier.key else self.after
+        return replace(self, after=after, base_version=self.base_version + 1)
 
 
 @dataclass(frozen=True)

@@ -14,9 +14,15 @@ from typing import Any, TypedDict
 from pyspark.sql import Row
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.messaging.consume.offsets.history import ClientChange, with_history
 from commitlake.pipelines.messaging.consume.queues import Queue
-from commitlake.pipelines.messaging.consume.subscriptions.stored import read_subscriptions
+from commitlake.pipelines.messaging.consume.subscriptions.stored import (
+    Subscription,
+    read_subscriptions,
+    stored_subscription,
+)
 from commitlake.pipelines.messaging.retry.send_back import claim_prefix
+from commitlake.pipelines.storage.encodings.offset_changes import Cause, Cursor, OffsetChange
 from commitlake.pipelines.storage.encodings.retry_positions import (
     RetryPositions,
     is_position_row,
@@ -24,8 +30,11 @@ from commitlake.pipelines.storage.encodings.retry_positions import (
 )
 from commitlake.pipelines.storage.encodings.waits import Wait, Waits
 from commitlake.pipelines.storage.log.claims import claims_taken
+from commitlake.pipelines.storage.metadata.groups import read_groups
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.rocketmq.imported import has_imports
+from commitlake.pipelines.storage.rocketmq.names import retry_topic
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.role import is_slave
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -63,6 +72,7 @@ class OffsetAdvance:
         is_exclusive: The run has exclusive access, so an offset other than `was` means that another run took the queue over.
         may_decrease: The offset may decrease if it still equals `was`.
         origin: In a queue of `%RETRY%group`, the topic whose position moves. None moves the queue's own offset.
+        is_start: The run begins at `next_offset`, and has not read the messages before it.
     """
 
     queue: Queue
@@ -72,6 +82,7 @@ class OffsetAdvance:
     is_exclusive: bool = False
     may_decrease: bool = False
     origin: str | None = None
+    is_start: bool = False
 
     def is_reset(self, found: Offset | None) -> bool:
         """Return whether the queue was reset after the run read it."""
@@ -142,20 +153,33 @@ class CommittedOffsets(TypedDict):
 
 
 def plan_commit(
-    snapshot: Snapshot, group: str, client_id: str, reached: Iterable[OffsetAdvance], now_ms: int
+    snapshot: Snapshot,
+    group: str,
+    client_id: str,
+    reached: Iterable[OffsetAdvance],
+    now_ms: int,
+    read_with: Subscription | None = None,
 ) -> Plan[CommittedOffsets]:
     """Plan to commit a consumer's offsets, except for queues that were reset or taken over by another consumer.
 
     The result lists those queues as `reset` and `taken`, and has the offsets of the others as `recorded`.
+
+    Args:
+        read_with: The consumer's filter, which the group may have replaced since the messages were fetched.
     """
     rows = _read_rows(snapshot, group)
     known = _offsets_of(client_id, rows)
     changed: dict[Queue, Offset] = {}
     moved: dict[Queue, RetryPositions] = {}
     recorded: dict[Queue, int] = {}
-    reset, taken = [], []
+    reset, taken, changes = [], [], list[ClientChange]()
     for each in reached:
         found = _found(snapshot, group, known, each)
+        is_accepted = each.moves(found) and not each.is_reset(found) and not each.is_taken(found)
+        if each.origin is None:
+            cursor = _cursor(snapshot, group, each.queue, found)
+            change = _change_by(snapshot, each, cursor, read_with) if is_accepted else OffsetChange()
+            changes.append((each.queue, client_id, cursor, change))
         if each.is_reset(found):
             reset.append(each.queue)
         elif each.is_taken(found):
@@ -175,7 +199,46 @@ def plan_commit(
     by_client = _position_offsets(moved, known)
     by_client.setdefault(client_id, {}).update(changed)
     writes = _offset_writes(snapshot, group, by_client, rows, now_ms, moved)
+    writes = with_history(snapshot, group, changes, writes, now_ms)
     return Plan(writes, {"reset": reset, "taken": taken, "recorded": recorded})
+
+
+def _change_by(
+    snapshot: Snapshot, advance: OffsetAdvance, cursor: Cursor, read_with: Subscription | None
+) -> OffsetChange:
+    """Describe a consumer's commit. To begin after expired messages is no late start."""
+    used = read_with.filter if read_with is not None and read_with.topic == advance.queue[0] else None
+    is_ahead = advance.is_start and advance.next_offset > (cursor.offset or 0)
+    if is_ahead and advance.next_offset > read_log_offsets(snapshot).min_queue_offsets.get(advance.queue, 0):
+        return OffsetChange(Cause.START, advance.next_offset, used)
+    return OffsetChange(filter=used)
+
+
+def _cursor(snapshot: Snapshot, group: str, queue: Queue, found: Offset | None) -> Cursor:
+    if found is None:
+        config = read_groups(snapshot).get(group)
+        return Cursor(None, config.first_generation(queue[0]) if config else 0)
+    if queue[0] == retry_topic(group) and (positions := read_retry_positions(snapshot, group).get(queue)):
+        return Cursor(positions.surveyed_to, found.generation, positions.behind)
+    return Cursor(found.next_offset, found.generation)
+
+
+def cursors_of(snapshot: Snapshot, group: str, topic: str) -> list[tuple[Queue, str, Cursor]]:
+    """Return the cursor of each of a group's clients in each queue of a topic, also of those that it has not started."""
+    config, cursors = read_topics(snapshot).get(topic), []
+    readable = {(topic, queue_id) for queue_id in range(config.read_queue_nums if config else 0)}
+    for client_id in clients_of(snapshot, group, topic):
+        known = read_offsets(snapshot, group, client_id)
+        for queue in sorted(readable | {queue for queue in known if queue[0] == topic}):
+            cursors.append((queue, client_id, _cursor(snapshot, group, queue, known.get(queue))))
+    return cursors
+
+
+def filter_replacements(snapshot: Snapshot, group: str, topic: str) -> list[ClientChange]:
+    """List the changes that record a stored filter before it is replaced or deleted."""
+    if stored_subscription(snapshot, group, topic) is None:
+        return []
+    return [(*each, OffsetChange(replaces_filter=True)) for each in cursors_of(snapshot, group, topic)]
 
 
 def _found(
@@ -189,7 +252,10 @@ def _found(
 def plan_copy(
     snapshot: Snapshot, group: str, client_id: str, offsets: Mapping[Queue, int], now_ms: int
 ) -> Plan:
-    """Plan to set a broadcasting client's offsets to those of its file, even if that moves them back."""
+    """Plan to set a broadcasting client's offsets to those of its file, even if that moves them back.
+
+    The store does not see how the file came by its offsets, so the client keeps no history.
+    """
     rows = _read_rows(snapshot, group)
     known = _offsets_of(client_id, rows)
     changed = {
@@ -197,16 +263,36 @@ def plan_copy(
         for queue, offset in offsets.items()
         if queue not in known or known[queue].next_offset != offset
     }
-    return Plan(_offset_writes(snapshot, group, {client_id: changed}, rows, now_ms, ()))
+    writes = _offset_writes(snapshot, group, {client_id: changed}, rows, now_ms, ())
+    unknown = [(queue, client_id, Cursor(None), None) for queue in changed]
+    return Plan(with_history(snapshot, group, unknown, writes, now_ms))
 
 
 def plan_retry_positions(
-    snapshot: Snapshot, group: str, positions: Mapping[Queue, RetryPositions], now_ms: int
+    snapshot: Snapshot,
+    group: str,
+    positions: Mapping[Queue, RetryPositions],
+    now_ms: int,
+    unstarted: Mapping[Queue, RetryPositions] | None = None,
 ) -> Plan:
-    """Plan to replace the positions in some queues of `%RETRY%group`."""
+    """Plan to replace the positions in some queues of `%RETRY%group`.
+
+    Args:
+        unstarted: For the queues that the group starts at a time, the positions before it passed over any retries.
+    """
     rows = _read_rows(snapshot, group)
-    changed = _position_offsets(positions, _offsets_of("", rows))
-    return Plan(_offset_writes(snapshot, group, changed, rows, now_ms, positions))
+    known, changes = _offsets_of("", rows), list[ClientChange]()
+    for queue, after in positions.items():
+        cursor, before = (
+            _cursor(snapshot, group, queue, known.get(queue)),
+            (unstarted or {}).get(queue, after),
+        )
+        changes.append((queue, "", cursor, OffsetChange()))
+        if passed := {topic: offset for topic, offset in before.behind.items() if offset < after.of(topic)}:
+            begin = max(map(after.of, passed))
+            changes.append((queue, "", Cursor(begin, cursor.generation, passed), OffsetChange(Cause.START)))
+    writes = _offset_writes(snapshot, group, _position_offsets(positions, known), rows, now_ms, positions)
+    return Plan(with_history(snapshot, group, changes, writes, now_ms))
 
 
 def _position_offsets(
@@ -235,6 +321,7 @@ def plan_reset(snapshot: Snapshot, group: str, targets: Mapping[Queue, int], now
     rows = _read_rows(snapshot, group)
     claimed = claimed_generation(snapshot, group) or 0
     changed: dict[str, dict[Queue, Offset]] = {}
+    changes: list[ClientChange] = []
     for topic, of_topic in groupby(sorted(targets), key=lambda queue: queue[0]):
         queues, config = list(of_topic), read_topics(snapshot).get(topic)
         queue_count = config.read_queue_nums if config else 0
@@ -243,9 +330,12 @@ def plan_reset(snapshot: Snapshot, group: str, targets: Mapping[Queue, int], now
             known = _offsets_of(client_id, rows)
             is_preset = not has_started(topic, known) and not others <= known.keys()
             for queue in queues:
-                generation = max(known[queue].generation if queue in known else 0, claimed) + 1
+                cursor = _cursor(snapshot, group, queue, known.get(queue))
+                changes.append((queue, client_id, cursor, OffsetChange(Cause.RESET, targets[queue])))
+                generation = max(cursor.generation, claimed) + 1
                 changed.setdefault(client_id, {})[queue] = Offset(targets[queue], generation, is_preset)
     writes = _offset_writes(snapshot, group, changed, rows, now_ms, targets)
+    writes = with_history(snapshot, group, changes, writes, now_ms)
     unblocking = _in_flight_writes(snapshot, group, dict.fromkeys(targets, ()))
     return Plan((*writes, *unblocking), {"queues": len(targets)})
 

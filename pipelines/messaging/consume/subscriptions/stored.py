@@ -35,8 +35,12 @@ class Subscription:
     expression: str = "*"
     sub_version: int = 0
 
+    @property
+    def filter(self) -> tuple[str, str]:
+        return self.expression_type, self.expression
+
     def has_filter_of(self, other: Subscription) -> bool:
-        return (self.expression_type, self.expression) == (other.expression_type, other.expression)
+        return self.filter == other.filter
 
     @property
     def filter_hash(self) -> str:
