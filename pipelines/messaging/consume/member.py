@@ -7,6 +7,7 @@ from functools import cached_property, partial
 
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.offsets.awaited import record_start
+from commitlake.pipelines.messaging.consume.offsets.committed import plan_record_filter
 from commitlake.pipelines.messaging.consume.options import RunLimits, StartOptions, SubscriptionOptions
 from commitlake.pipelines.messaging.consume.queues.assignment import retry_topics_of
 from commitlake.pipelines.messaging.consume.subscriptions.filter_checks import (
@@ -124,6 +125,8 @@ class GroupMember:
         """Store the group and the filter, unless the consumer has joined already. See `GroupMembership.commit`."""
         if not self.has_joined:
             new = membership.new_subscription
+            if new is not None and membership.changes_filter and not is_slave(snapshot):
+                self.context.commit(partial(plan_record_filter, new=new, now_ms=self.context.now_ms))
             membership.commit(self.context, is_confirmed=new is not None and self.tags.is_confirmed(new))
             self.has_joined = not is_slave(snapshot)
 

@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.messaging.consume.offsets.committed import plan_record_filter
 from commitlake.pipelines.messaging.consume.options import SubscriptionOptions
 from commitlake.pipelines.messaging.consume.subscriptions.classes import find_class_filter, plan_upload
 from commitlake.pipelines.messaging.consume.subscriptions.filter_checks import expect_tags, filter_required
@@ -83,6 +84,7 @@ def subscribe(
     elif subscription.expression_type == CLASS:
         find_class_filter(snapshot, group, topic, filter)
     context.commit(lambda snapshot: plan_group(snapshot, group))
+    context.commit(lambda snapshot: plan_record_filter(snapshot, subscription, context.now_ms))
     committed = context.commit(lambda snapshot: plan_noted_subscribe(snapshot, subscription, note))
     return SubscribeResult(**committed.result)
 

@@ -234,6 +234,16 @@ def cursors_of(snapshot: Snapshot, group: str, topic: str) -> list[tuple[Queue, 
     return cursors
 
 
+def plan_record_filter(snapshot: Snapshot, new: Subscription, now_ms: int) -> Plan:
+    """Plan to record in the history the filter that a new one is about to replace, if any."""
+    stored = stored_subscription(snapshot, new.group, new.topic)
+    if stored is None or stored.has_filter_of(new):
+        return Plan()
+    return Plan(
+        with_history(snapshot, new.group, filter_replacements(snapshot, new.group, new.topic), (), now_ms)
+    )
+
+
 def filter_replacements(snapshot: Snapshot, group: str, topic: str) -> list[ClientChange]:
     """List the changes that record a stored filter before it is replaced or deleted."""
     if stored_subscription(snapshot, group, topic) is None:

@@ -3,8 +3,6 @@
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-from commitlake.pipelines.messaging.consume.offsets.committed import filter_replacements
-from commitlake.pipelines.messaging.consume.offsets.history import with_history
 from commitlake.pipelines.messaging.consume.subscriptions.stored import (
     Subscription,
     SubscriptionCount,
@@ -54,14 +52,10 @@ def read_note(snapshot: Snapshot, subscription: Subscription) -> FilterNote:
 
 def plan_noted_subscribe(snapshot: Snapshot, new: Subscription, note: FilterNote) -> Plan[SubscriptionCount]:
     """Plan to store a subscription of an existing group with its note. An interruption leaves the old filter in effect."""
-    plan = plan_subscribe(snapshot, new)
-    writes = plan.writes
     if _is_stored(snapshot, new):
         note = read_note(snapshot, new).followed_by(note)
-    else:
-        replaced = filter_replacements(snapshot, new.group, new.topic)
-        writes = with_history(snapshot, new.group, replaced, writes, new.sub_version)
-    return replace(plan, writes=(*_note_writes(snapshot, new, note), *writes))
+    plan = plan_subscribe(snapshot, new)
+    return replace(plan, writes=(*_note_writes(snapshot, new, note), *plan.writes))
 
 
 def plan_confirm(snapshot: Snapshot, subscription: Subscription) -> Plan:
