@@ -23,8 +23,8 @@ from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.retries.send_back_failures import send_back_failures
 from commitlake.pipelines.messaging.consume.run import ConsumerRun
+from commitlake.pipelines.messaging.consume.skipper import Skipper
 from commitlake.pipelines.messaging.consume.skipping.clearance import Clearance
-from commitlake.pipelines.messaging.consume.skipping.skipper import Skipper
 from commitlake.pipelines.messaging.retry.backoff import with_backoff
 from commitlake.pipelines.reading.filter.class_filters import ClassFilter
 from commitlake.pipelines.reading.query.holds import read_hold_end_ms

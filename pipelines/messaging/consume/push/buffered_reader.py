@@ -39,8 +39,8 @@ from commitlake.pipelines.messaging.consume.push.work import BufferedQueue, Pull
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.retries.send_back_failures import SEND_BACK_SECONDS, may_wait
 from commitlake.pipelines.messaging.consume.run import ConsumerRun
+from commitlake.pipelines.messaging.consume.skipper import CANDIDATE_COLUMNS
 from commitlake.pipelines.messaging.consume.skipping.newer import key_hash
-from commitlake.pipelines.messaging.consume.skipping.skipper import CANDIDATE_COLUMNS
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription, subscriptions_of
 from commitlake.pipelines.messaging.consume.tracing import trace_deliveries
 from commitlake.pipelines.reading.filter.class_filters import ClassFilter

@@ -1,1 +1,1 @@
-"""Before its calls, a group leaves out the messages that are cancelled, too old or replaced, and records them in `skips`."""
+"""The rules and records by which `skipper.py` leaves out the messages that are cancelled, too old or replaced."""
