@@ -30,6 +30,7 @@ from commitlake.pipelines.engine.plugins.child import Load, serve
 from commitlake.pipelines.engine.plugins.journal import NOT_CALLED, CallResults
 from commitlake.pipelines.engine.plugins.names import describe_exception
 from commitlake.pipelines.engine.plugins.output import flush_output
+from commitlake.pipelines.engine.plugins.permits import Permit
 from commitlake.pipelines.engine.plugins.shipping import pickle_with_parts
 from commitlake.pipelines.engine.plugins.supervisor import ChildProcess
 from commitlake.pipelines.engine.spark_internals.python_workers import reseed_numpy
@@ -82,15 +83,15 @@ class IsolatedCode:
         if (process := _IDLE.get(self.imports)) is not None:
             process.unload(self)
 
-    def run(self, series: CallSeries) -> CallResults:
-        """Make a series of calls. If the child process has to be replaced, the remaining calls are not made.
+    def run(self, series: CallSeries, permit: Permit | None = None) -> CallResults:
+        """Make a series of calls, until the permit ends or the child process has to be replaced.
 
         Raises:
             StoreError: If the code cannot be loaded, or if a Call raises one.
         """
         for _ in range(2):  # an idle process may have died since its last call
             with _process_for(self) as process:
-                results = process.run(series)
+                results = process.run(series, permit)
             if process.ending is None or (results.states != NOT_CALLED).any():
                 return results
         raise process.load_error(self.label)

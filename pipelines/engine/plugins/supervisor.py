@@ -26,6 +26,7 @@ from commitlake.pipelines.engine.plugins.call_runner import (
 from commitlake.pipelines.engine.plugins.channel import Channel
 from commitlake.pipelines.engine.plugins.child import EXIT_SECONDS, Load
 from commitlake.pipelines.engine.plugins.journal import RUNNING, CallResults, Journal, SharedFile
+from commitlake.pipelines.engine.plugins.permits import Permit
 from commitlake.pipelines.engine.plugins.process_groups import ProcessGroup
 from commitlake.pipelines.errors import StoreError
 
@@ -143,11 +144,13 @@ class ChildProcess:
         self._send((series_id, series), run.journal)
         return run
 
-    def run(self, series: CallSeries) -> CallResults:
-        """Make a series of calls. If the process ends, the remaining calls are not made."""
+    def run(self, series: CallSeries, permit: Permit | None = None) -> CallResults:
+        """Make a series of calls. If the process or the permit ends, the remaining calls are not made."""
         run = self.submit(series)
         while self.ending is None and (self._active or self.is_retiring):
-            self.supervise(1)
+            if (seconds := 1 if permit is None else permit.seconds_left()) <= 0:
+                run.journal.stop()
+            self.supervise(seconds if seconds > 0 else 1)
         return run.results()
 
     def supervise(self, seconds: float) -> None:

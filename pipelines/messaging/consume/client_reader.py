@@ -2,14 +2,14 @@
 
 import shlex
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.messaging.consume.batch_outcome import ERRORS_LISTED, BatchOutcome
+from commitlake.pipelines.messaging.consume.batch_outcome import ERRORS_LISTED, BatchOutcome, uncommitted
 from commitlake.pipelines.messaging.consume.fetching.batches import (
     Extent,
     FetchBatch,
@@ -194,6 +194,23 @@ class ClientReader:
                 )
         # A message that was sent back is not called again after a crash, but one that blocks its queue must be the next.
         return next_offsets.keys() - self._offsets.commit(advances, may_defer=not suspended)
+
+    def _note_finished(
+        self,
+        ranges: Sequence[QueueRange],
+        outcome: BatchOutcome,
+        next_offsets: Mapping[Queue, int],
+        unsent: Collection[Queue] = (),
+    ) -> None:
+        """Remember the calls that the offsets do not cover, except in the queues whose failures are `unsent`."""
+        indexes, offsets = (
+            each.to_numpy() for each in uncommitted(outcome.delivered, ranges, next_offsets).columns
+        )
+        suspended = outcome.suspended(ranges) if len(offsets) else {}
+        for index, each in enumerate(ranges):
+            if each.queue not in unsent:
+                ahead = np.setdiff1d(offsets[indexes == index], suspended.get(each.queue, ()))
+                self._offsets.finished.note(each.queue, each.generation, ahead, next_offsets[each.queue])
 
     def _warn_if_endless(self, suspended: Mapping[Queue, Sequence[int]]) -> None:
         """Warn if a message blocks its queue beyond the default retry limit, which the user may believe to apply."""

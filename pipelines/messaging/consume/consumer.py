@@ -22,8 +22,8 @@ from commitlake.pipelines.messaging.consume.skipping.recorded import RecordedSki
 from commitlake.pipelines.messaging.consume.source import ReplicaChoice
 from commitlake.pipelines.messaging.consume.subscriptions.joining import JOINING, GroupMembership
 from commitlake.pipelines.messaging.produce.put_traces import expect_trace_topic
+from commitlake.pipelines.reading.query.holds import is_paused
 from commitlake.pipelines.reading.query.queues import awaiting_dispatch, can_read_ahead
-from commitlake.pipelines.storage.metadata.groups import read_groups
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
 
@@ -85,12 +85,13 @@ class Consumer:
         self._read(run, membership, trackers)
         self._commit(run, trackers)
         self._waiting = queues_left, undispatched
+        if limits.is_last_poll:  # no later one would report a pause that has ended this one
+            self._pause_if_disabled(self._context.store.snapshot())
 
     def _pause_if_disabled(self, snapshot: Snapshot) -> bool:
         """Release the queues and return True if an operator has disabled the group's consumption."""
         group, was_paused = self._member.group, self._is_paused
-        config = read_groups(snapshot).get(group)
-        self._is_paused = config is not None and not config.consume_enable
+        self._is_paused = is_paused(snapshot, group)
         if not self._is_paused:
             return False
         if not was_paused:
@@ -204,6 +205,9 @@ class Consumer:
     def _commit(self, run: ConsumerRun, trackers: Sequence[OffsetTracker]) -> None:
         """Send back the failures and commit the offsets that `_read` has left. See `OffsetTracker` for deferred commits."""
         self.delivery.commit(run, trackers)
+        if self._flow.held_until_ms is not None:  # a kill during the hold must repeat no call
+            for tracker in trackers:
+                tracker.commit_deferred()
         self._member.record_confirmed()
         self._share.rotate(trackers)
 

@@ -54,17 +54,21 @@ class RebalancingShare(LongRunningShare):
         return is_draining or self.instances.have_changed(snapshot)
 
     def limit_poll(self, limits: PollLimits) -> PollLimits:
-        """Extend a poll's `must_end`, so that a backlog does not delay a handover. The poll still delivers a batch."""
+        """End a poll early, so that a backlog does not delay a handover. The poll still delivers a batch."""
         watch_at, is_due = math.inf, False
 
-        def must_end() -> bool:
+        def is_handover_due() -> bool:
             nonlocal watch_at, is_due
             if time.monotonic() >= watch_at:
                 is_due, watch_at = is_due or self.needs_poll(self._context.store.snapshot()), math.inf
             watch_at = min(watch_at, time.monotonic() + WATCH_SECONDS)
-            return limits.must_end() or is_due
+            return is_due
 
-        return replace(limits, must_end=must_end)
+        return replace(
+            limits,
+            must_end=lambda: is_handover_due() or limits.must_end(),
+            must_stop=lambda: is_handover_due() or limits.must_stop(),
+        )
 
     def lock(self, assigned: AssignedQueues) -> int:
         queues_left, clients = super().lock(assigned), [each.client for each in assigned.trackers]

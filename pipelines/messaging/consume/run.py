@@ -79,12 +79,14 @@ class PollLimits:
         must_end: Called before each batch. The poll ends once it returns True.
         interval_seconds: The time from one poll to the next.
         has_next: Returns whether another poll will follow.
+        must_stop: Called by another thread during a batch of Spark tasks. Their calls end once it returns True.
     """
 
     max_tasks: int | None = None
     must_end: Callable[[], bool] = lambda: False
     interval_seconds: float = math.inf
     has_next: Callable[[], bool] = lambda: False
+    must_stop: Callable[[], bool] = lambda: False
 
     @property
     def is_last_poll(self) -> bool:

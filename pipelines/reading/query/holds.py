@@ -46,6 +46,16 @@ def read_hold_end_ms(snapshot: Snapshot, group: str, now_ms: int) -> int | None:
     return hold_end_ms((row.due_ms for row in _read_holds(snapshot, group=group)), now_ms)
 
 
+def is_paused(snapshot: Snapshot, group: str) -> bool:
+    """Return whether an operator has disabled a group's consumption."""
+    config = read_groups(snapshot).get(group)
+    return config is not None and not config.consume_enable
+
+
+def is_paused_or_held(snapshot: Snapshot, group: str, now_ms: int) -> bool:
+    return is_paused(snapshot, group) or read_hold_end_ms(snapshot, group, now_ms) is not None
+
+
 @dataclass(frozen=True)
 class GroupState:
     """Whether a group may call its listener. A pause outranks a hold.

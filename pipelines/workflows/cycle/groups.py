@@ -372,7 +372,13 @@ def _poll(member: _Member, max_tasks: int | None, schedule: Schedule, ends_at: f
         # Even a poll that was slow to begin delivers a batch.
         return schedule.is_stopped or (batches > 1 and time.monotonic() >= ends_at)
 
-    limits = PollLimits(max_tasks, must_end, schedule.every or math.inf, lambda: schedule.has_next_round)
+    limits = PollLimits(
+        max_tasks,
+        must_end,
+        schedule.every or math.inf,
+        lambda: schedule.has_next_round,
+        lambda: schedule.is_stopped,
+    )
     with member.in_use, member.context.store.reusing_versions():
         if member.closed is not None:
             return ConsumeResult.of(member.unreported.group, ConsumeCounts())

@@ -9,13 +9,16 @@ import subprocess
 import threading
 import time
 from collections import Counter
+from dataclasses import replace
 from functools import cache, partial
 from typing import Any
 
 import pyarrow as pa
 import pytest
 
+from commitlake.pipelines.engine.plugins import permits
 from commitlake.pipelines.engine.plugins.isolation import IsolatedCode
+from commitlake.pipelines.engine.plugins.permits import granting_permits
 from commitlake.pipelines.engine.plugins.signatures import find_slot
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume import ConsumeStatus, Message
@@ -272,3 +275,26 @@ def test_timeout_ends_the_programs_of_the_call(run: Any, threads: int, tmp_path)
     os.set_blocking(reading, True)
     with open(reading, "rb") as output:
         assert output.read() == b""  # it ends once the program has
+
+
+@pytest.mark.parametrize("threads", [1, 2])
+def test_no_call_starts_after_the_permit_has_ended(threads: int, tmp_path) -> None:
+    def listen(message: Message) -> ConsumeStatus:
+        (tmp_path / "stop").touch()
+        time.sleep(1.5)
+        return OK
+
+    def seconds_left() -> float:
+        return 0 if (tmp_path / "stop").exists() else 60
+
+    with granting_permits("127.0.0.1", "127.0.0.1", seconds_left) as driver:
+        outcome = deliver(listen, CallOptions(threads=threads), driver=driver)
+        assert (outcome.delivered.num_rows, sum(offsets(outcome))) == (threads, threads)
+        assert offsets(deliver(listen, CallOptions(threads=threads), driver=driver)) == [0, 0]
+
+
+def test_task_that_gets_no_answer_makes_calls_for_a_short_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(permits, "UNANSWERED_SECONDS", 1.0)
+    with granting_permits("127.0.0.1", "127.0.0.1", lambda: 60) as driver:
+        outcome = deliver(lambda _: time.sleep(0.5) or OK, driver=replace(driver, token=b"of another job"))
+    assert 0 < outcome.delivered.num_rows == sum(offsets(outcome)) <= 3

@@ -17,8 +17,10 @@ LIMITED_BATCH_SECONDS = 30.0
 # A consumer that stops goes on with its buffered messages for the first time, and starts no call after the second.
 # That leaves time to commit within the ten seconds that a container gets.
 WIND_DOWN_SECONDS, STOP_SECONDS = 3.0, 5.0
-# Spark tasks cannot be told to stop, so the batches of a job that keeps running end within STOP_SECONDS.
-STOPPABLE_BATCH_SECONDS = 4.0
+# While a poll waits for calls, it looks for changes in the store this often.
+WATCH_SECONDS = 1.0
+# Spark tasks start calls for this long after the store was last read, so that they obey a cancellation within five seconds.
+TRUSTED_SECONDS = 4.0
 # A direct batch is sized to finish in time. Its tasks stop only if they overrun by this much.
 OVERRUN_SECONDS = 10.0
 # The listener time per message up to which batches are delivered directly.

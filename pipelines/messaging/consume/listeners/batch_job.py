@@ -3,7 +3,8 @@
 import math
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, replace
 from typing import Any
 
 from pyspark.sql import Column, DataFrame
@@ -12,6 +13,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.engine.plugins.isolation import IsolatedCode
 from commitlake.pipelines.engine.plugins.loading import load_driver_function, load_function, load_hook
 from commitlake.pipelines.engine.plugins.names import UserFunction
+from commitlake.pipelines.engine.plugins.permits import PermitAddress
 from commitlake.pipelines.engine.plugins.rate_limit import RateLimit
 from commitlake.pipelines.engine.plugins.signatures import Slot, find_slot
 from commitlake.pipelines.engine.runtime.query_size import has_one_partition, note_large_read
@@ -106,12 +108,14 @@ class BatchJob:
         in_flight: Mapping[Queue, Waits],
         seconds: float,
         staging: BatchStaging,
+        watching: AbstractContextManager[PermitAddress],
         distribution: Distribution,
     ) -> BatchOutcome:
         """Deliver as much of a batch as fits into about `seconds`. A DataFrame listener always gets all of it.
 
         Args:
             staging: Takes the failures of a large batch.
+            watching: Is entered while Spark tasks call the listener, and can end their calls.
 
         Raises:
             StoreError: If the listener cannot be loaded on a worker, or a DataFrame listener returns an invalid result.
@@ -161,8 +165,11 @@ class BatchJob:
             shares_queues=split is not None,
             max_error_chars=math.inf if is_large(batch) else MAX_ERROR_CHARS,
         )
-        with row_limited_batches(context.spark, batch.largest_size + ARROW_OVERHEAD_BYTES):
-            return run_tasks(rows, task.run, staging if is_large(batch) else None)
+        with (
+            watching as driver,
+            row_limited_batches(context.spark, batch.largest_size + ARROW_OVERHEAD_BYTES),
+        ):
+            return run_tasks(rows, replace(task, driver=driver).run, staging if is_large(batch) else None)
 
     def _call_number(self, batch: FetchBatch) -> Column:
         """Number the calls within each queue."""

@@ -12,6 +12,7 @@ import pyarrow.compute as pc
 
 from commitlake.pipelines.engine.plugins.isolation import IsolatedCode
 from commitlake.pipelines.engine.plugins.journal import NOT_CALLED
+from commitlake.pipelines.engine.plugins.permits import Permit, PermitAddress
 from commitlake.pipelines.messaging.consume.batch_outcome import BatchOutcome
 from commitlake.pipelines.messaging.consume.fetching.batches import POSITIONS
 from commitlake.pipelines.messaging.consume.listeners.finished_calls import MAX_ERROR_CHARS, FinishedCalls
@@ -25,10 +26,11 @@ class ListenerTask:
 
     Attributes:
         listener: A serialized Listener.
-        seconds: Stop starting listener calls after this long. At least one call is made, so a run always advances.
+        seconds: Stop starting listener calls after this long. The first call is made anyway, so a run always advances.
         stop_time: Start no call after this time, in epoch seconds. It limits tasks that had to wait for a free core.
         max_error_chars: Start no call once the failures have this much error text.
         shares_queues: Other tasks deliver messages of the same queues.
+        driver: Where to ask for how long calls may start. The answer outranks the other limits.
     """
 
     listener: IsolatedCode
@@ -38,6 +40,7 @@ class ListenerTask:
     stop_time: float = math.inf
     max_error_chars: float = MAX_ERROR_CHARS
     shares_queues: bool = False
+    driver: PermitAddress | None = None
 
     def run(self, batches: Iterable[pa.RecordBatch]) -> Iterator[BatchOutcome]:
         """Pass the messages to the listener, and report for each Arrow batch which were delivered and which failed.
@@ -58,6 +61,7 @@ class _CallScheduler:
         self._task = task
         self._options = task.options
         task.listener.load()
+        self._permit = Permit(task.driver)
         self._deadline = time.monotonic() + min(task.seconds, task.stop_time - time.time())
         # The calls that are made whatever the time.
         self._at_least = task.options.threads if task.stop_time == math.inf else 0
@@ -91,7 +95,9 @@ class _CallScheduler:
         return replace(called, pending=rest.take(first_per_queue), task_seconds=seconds, isolated=isolated)
 
     def _left(self, batch: pa.RecordBatch, rows: np.ndarray) -> np.ndarray:
-        """Select the rows that are neither delivered nor in a blocked queue."""
+        """Select the rows that are neither delivered nor in a blocked queue, unless the permit has ended."""
+        if self._permit.seconds_left() <= 0:
+            return rows[:0]
         rows = rows[~self._is_delivered[rows]]
         if not self._suspended:
             return rows
@@ -102,10 +108,10 @@ class _CallScheduler:
     ) -> np.ndarray:
         """Call the listener for some rows, `size` at a time, and record the outcome. Return the suspect rows."""
         task = self._task
-        # If the messages arrive unsorted, stopping would leave gaps, and those beyond a gap would be delivered again.
+        # If the messages arrive unsorted, stopping would leave gaps, and a kill would repeat the calls beyond them.
         is_sorted = task.stop_time == math.inf and not task.shares_queues
         plan = replace(CallPlan.of(task.source, self._options, batch, rows, size), stops_if_invalid=is_sorted)
-        results = task.listener.run(plan.series(threads, stop_at, self._at_least))
+        results = task.listener.run(plan.series(threads, stop_at, self._at_least), self._permit)
         finished = FinishedCalls.of(plan, results, results.states != NOT_CALLED)
         self._is_delivered[finished.rows] = True
         self._outcomes.append(finished.outcome)

@@ -27,6 +27,7 @@ from commitlake.pipelines.messaging.consume.offsets.committed import (
     tries_of,
 )
 from commitlake.pipelines.messaging.consume.offsets.files import read_broker_offsets, write_broker_offsets
+from commitlake.pipelines.messaging.consume.offsets.finished import FinishedAhead
 from commitlake.pipelines.messaging.consume.offsets.position import ClientQueues, ConsumerPosition
 from commitlake.pipelines.messaging.consume.offsets.shared import Deferring, SharedCommits, with_others
 from commitlake.pipelines.messaging.consume.offsets.start import queues_started_together, start_offset
@@ -51,6 +52,7 @@ class OffsetTracker:
 
     Attributes:
         lock: Guards the offsets that are deferred and expected.
+        finished: The calls that have ended above the offsets.
     """
 
     def __init__(
@@ -79,6 +81,7 @@ class OffsetTracker:
         self._truncations: KnownTruncations | None = None
         self._is_copy_stale = False
         self._copied_at = -math.inf
+        self.finished = self._nothing_finished()
 
     @property
     def has_due_commit(self) -> bool:
@@ -126,9 +129,10 @@ class OffsetTracker:
         if options.from_ != From.first or self._first_generation(snapshot):
             self._commit_first_offsets(snapshot)
             snapshot = self._context.store.snapshot()
-        self._truncations = KnownTruncations.before(snapshot)
+        self._read_truncations(snapshot)
         self._deferred = self._still_deferred(self._read_stored(snapshot))
         position = self.locate(snapshot)
+        self.finished.load(position)
         # The file may also have been reset or replaced since the last copy.
         self._is_copy_stale = not self.is_in_store and bool(self._plan_copy(snapshot).writes)
         if self.is_in_store and has_unsubscribed(snapshot, self._group, self._topic):
@@ -245,9 +249,10 @@ class OffsetTracker:
                 self._copy_file()
             elif self._uncommitted or self.has_due_commit:
                 self.commit(())
+            self._store_finished(adds=False)
 
     def commit_deferred(self) -> None:
-        """Commit the deferred offsets now."""
+        """Commit the deferred offsets now, and store the calls that have ended above them."""
         with self.lock:
             if self._deferred:
                 self._deferred = self._still_deferred(self._read_stored(self._context.store.snapshot()))
@@ -255,6 +260,23 @@ class OffsetTracker:
                 self.commit(())
             if self._is_copy_stale:
                 self._copy_file()
+            self._store_finished(adds=True)
+
+    def _read_truncations(self, snapshot: Snapshot) -> None:
+        earlier, self._truncations = self._truncations, KnownTruncations.before(snapshot)
+        if earlier is not None and earlier.rows != self._truncations.rows:
+            self.finished = self._nothing_finished()  # other messages may have their offsets now
+
+    def _nothing_finished(self) -> FinishedAhead:
+        # The reset of a file begins no generation, so it could not void the stored offsets.
+        is_shared = self.is_in_store and not self.client.start.ignores_offsets
+        return FinishedAhead(self._group, self._client_id, is_shared)
+
+    def _store_finished(self, adds: bool) -> None:
+        if self.finished.may_write(adds):
+            self._context.commit(
+                lambda snapshot: self.finished.plan(snapshot, adds) if self._may_commit(snapshot) else Plan()
+            )
 
     def _copy_file(self) -> None:
         self._is_copy_stale = False
@@ -331,7 +353,7 @@ class OffsetTracker:
 
         Later, a queue without an offset must therefore be newly created, and is read from its beginning.
         """
-        self._truncations = KnownTruncations.before(snapshot)
+        self._read_truncations(snapshot)
         start, selection, committed = self.client.start, self.client.selection, self._read(snapshot)
         queues = queues_started_together(
             snapshot, start, selection, committed, reads_retries=not self._client_id

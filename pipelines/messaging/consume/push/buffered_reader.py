@@ -44,7 +44,7 @@ from commitlake.pipelines.messaging.consume.skipping.newer import key_hash
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription, subscriptions_of
 from commitlake.pipelines.messaging.consume.tracing import trace_deliveries
 from commitlake.pipelines.reading.filter.class_filters import ClassFilter
-from commitlake.pipelines.reading.query.holds import read_hold_end_ms
+from commitlake.pipelines.reading.query.holds import is_paused_or_held
 from commitlake.pipelines.storage.log.redactions import after_redactions, last_redaction
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
@@ -133,6 +133,9 @@ class BufferedReader(ClientReader):
         starts = {queue: each.start for queue, each in vacancies.items()}
         ends = {queue: each.end for queue, each in vacancies.items()}
         called = {queue: each.called for queue, each in vacancies.items()}
+        for queue, finished in self._offsets.finished.by_queue.items():
+            if queue in called:
+                called[queue] = np.union1d(called[queue], finished[finished >= starts[queue]])
         max_bytes = min(MAX_PULL_BYTES, limits.size_bytes // 2 * len(starts))
         entries = min(pacing.MAX_ENTRIES, max(int(0.9 * max_bytes / max(self._bytes_per_entry, 1)), 1))
         found = self._read_tail(next_ranges(starts, ends, self._generations, entries), max_bytes, called)
@@ -184,10 +187,12 @@ class BufferedReader(ClientReader):
                 raise _SendBackError(error) from error
             if run.trace:
                 self._trace(ranges, outcome)
-            lost = self._commit(ranges, outcome, {each.queue: each.to_offset for each in ranges})
+            next_offsets = {each.queue: each.to_offset for each in ranges}
+            lost = self._commit(ranges, outcome, next_offsets)
         except BaseException:
             pool.undo_settlements(settlements)
             raise
+        self._note_finished(ranges, outcome, next_offsets)
         for queue, skipped in pool.end_settlements(settlements, lost).items():
             run.tally.counts.filtered += 0 if queue in self._shared else skipped
             if queue in lost:
@@ -197,12 +202,12 @@ class BufferedReader(ClientReader):
         """Drop the buffered messages that a change in the store affects. Any thread may call this."""
         follows_filter = self._run.follows_filter
         pool, client = self._pool, self._offsets.client
+        own = client.selection.subscription
+        if is_paused_or_held(snapshot, own.group, self._run.context.now_ms):
+            pool.hold()
         live = [each for each in pool.backlog() if each in self._bases]
         if not live:
             return
-        own = client.selection.subscription
-        if read_hold_end_ms(snapshot, own.group, self._run.context.now_ms) is not None:
-            pool.hold()  # by another instance
         stored = read_offsets(snapshot, own.group, client.offsets_id, client.selection.origin)
         current = subscriptions_of(snapshot, own.group, own.topic)
         is_refiltered = follows_filter and any(

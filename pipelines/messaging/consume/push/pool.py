@@ -177,7 +177,7 @@ class MessagePool:
             self.notify()
 
     def hold(self) -> None:
-        """Start no further call until a poll finds that the group's hold has ended. The buffers keep their messages."""
+        """Start no further call until a poll finds the group neither held nor paused. The buffers keep their messages."""
         with self._lock:
             self._is_held = True
             self._recall()

@@ -23,6 +23,7 @@ from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.delivery import Delivery
 from commitlake.pipelines.messaging.consume.fetching import pacing
+from commitlake.pipelines.messaging.consume.fetching.pacing import WATCH_SECONDS
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.options import CallOptions, RunLimits
 from commitlake.pipelines.messaging.consume.push.buffered_reader import BufferedReader
@@ -40,9 +41,6 @@ from commitlake.pipelines.storage.log.cancelled import cancellation_count
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-
-# While a poll waits for calls, it looks for changes in the store and settles failures this often.
-WATCH_SECONDS = 1.0
 
 
 class JobSchedule(Protocol):

@@ -2,21 +2,19 @@
 
 import math
 import time
-from collections.abc import Collection, Mapping, Sequence
-
-import numpy as np
+from collections.abc import Collection
 
 from commitlake.pipelines.engine.plugins.call_runner import STOP_CHECK_SECONDS
+from commitlake.pipelines.engine.plugins.permits import UNANSWERED_SECONDS
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.formatting import plural
-from commitlake.pipelines.messaging.consume.batch_outcome import BatchOutcome, uncommitted
+from commitlake.pipelines.messaging.consume.batch_outcome import BatchOutcome
 from commitlake.pipelines.messaging.consume.client_reader import (
     ClientReader,
     invalid_result,
     lost_queue_warning,
 )
 from commitlake.pipelines.messaging.consume.fetching import pacing
-from commitlake.pipelines.messaging.consume.fetching.batches import FetchBatch, QueueRange, next_ranges
+from commitlake.pipelines.messaging.consume.fetching.batches import FetchBatch, next_ranges
 from commitlake.pipelines.messaging.consume.flow import first_in_line
 from commitlake.pipelines.messaging.consume.listeners.batch_job import BatchJob
 from commitlake.pipelines.messaging.consume.listeners.distribution import Distribution, is_unordered
@@ -25,16 +23,22 @@ from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.push.call_gate import GATE
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.run import ConsumerRun
+from commitlake.pipelines.messaging.consume.tasks.batch_watch import BatchWatch
 from commitlake.pipelines.messaging.consume.tracing import trace_deliveries
 from commitlake.pipelines.reading.filter.class_filters import ClassFilter
-from commitlake.pipelines.reading.query.holds import read_hold_end_ms
+from commitlake.pipelines.reading.query.holds import is_paused, read_hold_end_ms
+
+_UNREACHABLE_WARNING = (
+    f"Spark's tasks cannot reach the driver over UDP, so each batch ends after {UNANSWERED_SECONDS:g} s in case the group "
+    "is paused or a message is cancelled. For full throughput, allow UDP from the executors to spark.driver.host."
+)
 
 
 class TaskReader(ClientReader):
     """Consumes the messages that one client's queues hold when the reader is created.
 
     Args:
-        must_sort: Sort every batch by queue, so that a poll that ends early leaves no message to be delivered again.
+        must_sort: Sort every batch by queue, so that a poll that ends early leaves no gaps.
 
     Attributes:
         send_back_error: Why failed messages could not be sent back. Their queues were read no further.
@@ -56,8 +60,9 @@ class TaskReader(ClientReader):
         self._distribution = Distribution.SORTED
         self._is_held = False
         self.send_back_error: StoreError | None = None
-        # An unsorted batch that stops early may have delivered offsets beyond an undelivered one. Later batches skip them.
-        self._ahead: dict[Queue, np.ndarray] = {}
+        # The last batch was outdated before its first call.
+        self._was_starved = False
+        self._expects_cancellations = False
 
     @property
     def reached(self) -> dict[Queue, int]:
@@ -67,27 +72,30 @@ class TaskReader(ClientReader):
     def read(self) -> None:
         """Consume until the queues are drained or the run reaches a limit."""
         run = self._run
-        while (batch := self._next_batch()) is not None:
+        while self._may_fetch():
+            fetched_at = time.monotonic()
+            if (batch := self._next_batch()) is None:
+                break
             with BatchStaging(run.context.store) as staging:
-                self._consume(batch, staging)
+                watch = self._watch_for(batch, fetched_at)
+                self._consume(batch, staging, watch)
+            self._expects_cancellations |= watch.is_revoked
         self._offsets.flush()
-        repeated = sum(int((self._ahead[queue] >= self._starts[queue]).sum()) for queue in self._ahead)
-        if repeated and self._is_held:
-            run.context.warn(
-                f"Concurrent calls had passed the held message by {plural(repeated, 'message')}, which the group "
-                "delivers again after the hold. Deduplicate external effects by unique_key."
-            )
-        elif repeated:
-            run.context.warn(
-                f"The run reached its limit with {plural(repeated, 'message')} delivered ahead of the committed offsets, "
-                "because the listener slowed down during a batch. The next run delivers them again."
-            )
+
+    def _may_fetch(self) -> bool:
+        run = self._run
+        if run.has_reached_limit() or self._is_held or run.flow.held_until_ms is not None:
+            return False
+        self._abandon([queue for queue in self._starts if not self._owns(queue)])
+        if not next_ranges(self._starts, self._ends, {}, 1) or run.poll.must_end() or not self._await_rate():
+            return False
+        # The group may have been paused, or held by another instance, since the poll began.
+        snapshot = run.context.store.snapshot()
+        run.flow.held_until_ms = read_hold_end_ms(snapshot, run.group.group, run.context.now_ms)
+        return run.flow.held_until_ms is None and not is_paused(snapshot, run.group.group)
 
     def _next_batch(self) -> FetchBatch | None:
         run = self._run
-        if run.has_reached_limit() or self._is_held or run.flow.held_until_ms is not None:
-            return None
-        self._abandon([queue for queue in self._starts if not self._owns(queue)])
         options, is_dataframe = run.options, self._delivery.listener.is_dataframe
         one_round = options.batch_size * max(options.threads, len(self._starts))
         # A split batch must finish in time, however slow the listener is.
@@ -95,23 +103,14 @@ class TaskReader(ClientReader):
             one_round if self._distribution is Distribution.SPLIT else max(pacing.MIN_ENTRIES, one_round)
         )
         entries = self._pace.entries(
-            self._batch_seconds(), pacing.MIN_DATAFRAME_ENTRIES if is_dataframe else minimum
+            run.batch_seconds(), pacing.MIN_DATAFRAME_ENTRIES if is_dataframe else minimum
         )
-        if not next_ranges(self._starts, self._ends, {}, 1) or run.poll.must_end() or not self._await_rate():
-            return None
-        # Another instance may have held the group since the poll began.
-        context = run.context
-        if run.taken_messages and (
-            until_ms := read_hold_end_ms(context.store.snapshot(), run.group.group, context.now_ms)
-        ):
-            run.flow.held_until_ms = until_ms
-            return None
         starts = self._starts
         if held_last := run.flow.held_last:
             unread = [queue for queue, start in starts.items() if start < self._ends[queue]]
             starts = {queue: starts[queue] for queue in first_in_line(unread, held_last)}
         max_bytes = math.inf if is_dataframe else self._pace.max_bytes
-        return self._fetch(starts, self._ends, entries, max_bytes, self._ahead)
+        return self._fetch(starts, self._ends, entries, max_bytes, self._offsets.finished.by_queue)
 
     def _await_rate(self) -> bool:
         """Wait until the rate allows the next batch. Return False if the run or its poll ends first."""
@@ -122,25 +121,34 @@ class TaskReader(ClientReader):
             time.sleep(min(seconds, STOP_CHECK_SECONDS))
         return True
 
-    def _batch_seconds(self) -> float:
-        run = self._run
-        if run.poll.interval_seconds == math.inf or self._delivery.listener.is_dataframe:
-            return run.batch_seconds()
-        return min(run.batch_seconds(), pacing.STOPPABLE_BATCH_SECONDS)
+    def _watch_for(self, batch: FetchBatch, fetched_at: float) -> BatchWatch:
+        """Once a cancellation has ended a batch, it is worth a query to ignore those of other messages."""
+        origins = None
+        if self._expects_cancellations and not self._delivery.listener.is_dataframe:
+            origins = batch.rows.select("origin_offset", "physical_offset").toArrow().to_batches()
+        return BatchWatch(self._run, self._clearance, origins, fetched_at, must_advance=self._was_starved)
 
-    def _consume(self, batch: FetchBatch, staging: BatchStaging) -> None:
+    def _consume(self, batch: FetchBatch, staging: BatchStaging, watch: BatchWatch) -> None:
         run, began = self._run, time.monotonic()
         batch = self._filtered(batch)
         filter_seconds = time.monotonic() - began
         with GATE.entered():
+            if not watch.may_begin():
+                self._was_starved = True
+                return
             outcome = self._delivery.deliver(
                 batch,
                 self._selection,
                 self._position.in_flight,
-                self._batch_seconds(),
+                run.batch_seconds(),
                 staging,
+                watch.watching(),
                 self._distribution,
             )
+        self._was_starved = bool(outcome.pending.num_rows and not outcome.delivered.num_rows)
+        if outcome.delivered.num_rows and not (watch.was_asked or self._delivery.listener.is_dataframe):
+            self._must_sort = True  # otherwise each wave of tasks would prolong the batch
+            run.context.warn_once(_UNREACHABLE_WARNING)
         # A sorted batch stops at its deadline, so Spark's fixed overhead need not count against its size.
         seconds = (
             time.monotonic() - began
@@ -148,9 +156,9 @@ class TaskReader(ClientReader):
             else filter_seconds + max(outcome.task_seconds, default=0)
         )
         next_offsets = outcome.next_offsets(batch.ranges)
-        self._adapt_pace(
-            sum(next_offsets[each.queue] - each.from_offset for each in batch.ranges), seconds, outcome
-        )
+        if not self._was_starved:
+            passed = sum(next_offsets[each.queue] - each.from_offset for each in batch.ranges)
+            self._adapt_pace(max(passed, outcome.delivered.num_rows), seconds, outcome)
         run.flow.note_batch(
             outcome.delivered.num_rows,
             max(outcome.task_seconds, default=0),
@@ -173,12 +181,10 @@ class TaskReader(ClientReader):
             outcome = outcome.before_send_backs()
             next_offsets = outcome.next_offsets(batch.ranges)
         lost = self._commit(batch.ranges, outcome, next_offsets)
-        if not run.options.orderly:
-            self._remember_ahead(batch.ranges, outcome, next_offsets)
+        self._note_finished(batch.ranges, outcome, next_offsets, unsent=held)
         self._starts.update(next_offsets)
         for queue in held:
             self._ends[queue] = next_offsets[queue]
-            self._ahead.pop(queue, None)
         self._abandon(lost)
         self._distribution = self._next_distribution(has_delivered=bool(outcome.delivered.num_rows))
         if outcome.invalid_result is not None:
@@ -204,23 +210,7 @@ class TaskReader(ClientReader):
         may_split = has_unordered and has_delivered and not self._must_sort
         return Distribution.SPLIT if may_split else Distribution.SORTED
 
-    def _remember_ahead(
-        self, ranges: Sequence[QueueRange], outcome: BatchOutcome, next_offsets: Mapping[Queue, int]
-    ) -> None:
-        ahead = uncommitted(outcome.delivered, ranges, next_offsets)
-        if self._is_held:
-            ahead = ahead.join(
-                outcome.held.select(ahead.column_names), ahead.column_names, join_type="left anti"
-            )
-        indexes, offsets = (each.to_numpy() for each in ahead.columns)
-        for index in np.unique(indexes).tolist():
-            queue = ranges[index].queue
-            self._ahead[queue] = np.concatenate(
-                [self._ahead.get(queue, offsets[:0]), offsets[indexes == index]]
-            )
-
     def _abandon(self, queues: Collection[Queue]) -> None:
         for queue in sorted(queues):
             del self._starts[queue]
-            self._ahead.pop(queue, None)
             self._run.context.warn(lost_queue_warning(queue))
