@@ -18,6 +18,7 @@ from commitlake.pipelines.engine.plugins.awaiting import awaited
 from commitlake.pipelines.engine.plugins.channel import Channel
 from commitlake.pipelines.engine.plugins.journal import RUNNING, Journal
 from commitlake.pipelines.engine.plugins.process_groups import has_programs
+from commitlake.pipelines.times import system_time_ms
 
 # Not SIGALRM, which user code may need for its own timeouts.
 INTERRUPT_SIGNAL = signal.SIGUSR2
@@ -155,6 +156,16 @@ class CallRunner:
                 self._pipe.send((Reply.OVERRAN, None, has_programs()))
                 self._pipe.recv()
                 raise CallTimeout
+
+    def noting_starts(self, call: Call) -> Call:
+        """Wrap a Call, so that the journal has its start times even if it ends the process."""
+        start_ms = self._journal.start_ms
+
+        def noted(number: int) -> Any:
+            start_ms[number] = system_time_ms()
+            return call(number)
+
+        return noted
 
     def notify(self, hook_method: Callable[[Any], Any] | None, context: Any) -> None:
         """Invoke a hook's method if there is one, ignoring its exceptions as RocketMQ does."""

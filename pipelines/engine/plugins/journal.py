@@ -17,6 +17,7 @@ import numpy as np
 # REPORTED downwards.
 NOT_CALLED, RUNNING, REPORTED = -1, -2, -3
 _SIZE = struct.Struct("I")
+_CALL_BYTES = 16
 
 
 @dataclass(frozen=True)
@@ -27,11 +28,13 @@ class CallResults:
         states: Per call number, its integer result, REPORTED or NOT_CALLED. Until the series ends, also RUNNING.
         reported: The other results, by call number.
         seconds: Per call number, its duration.
+        start_ms: Per call number, when it began, if the series notes that.
     """
 
     states: np.ndarray
     reported: dict[int, Any]
     seconds: np.ndarray
+    start_ms: np.ndarray
 
 
 class SharedFile:
@@ -64,13 +67,16 @@ class Journal:
         stop_at: One value, the `time.monotonic` from which no call may start. Either process may lower it.
         states: One value per call.
         seconds: One value per call.
+        start_ms: One value per call. Only a Call that needs it sets it.
     """
 
     def __init__(self, file: SharedFile) -> None:
-        self.file, middle = file, 4 + len(file.memory) // 2
+        self.file = file
+        calls = (len(file.memory) - 8) // _CALL_BYTES
         self.stop_at: Any = file.memory[:8].cast("d")
-        self.states = file.memory[8:middle].cast("i")
-        self.seconds: Any = file.memory[middle:].cast("f")
+        self.states = file.memory[8 : 8 + 4 * calls].cast("i")
+        self.seconds: Any = file.memory[8 + 4 * calls : 8 + 8 * calls].cast("f")
+        self.start_ms = file.memory[8 + 8 * calls :].cast("q")
         # Results other than integers are appended to the file. Sending them would wake the supervisor each time.
         self._by_state: dict[int, Any] = {}
         self._free_states = itertools.count(REPORTED, -1)
@@ -80,11 +86,11 @@ class Journal:
     @classmethod
     def create(cls, calls: int, stop_at: float = math.inf) -> Journal:
         states = np.full(calls, NOT_CALLED, np.int32).tobytes()
-        return cls(SharedFile.of(struct.pack("d", stop_at) + states + bytes(len(states))))
+        return cls(SharedFile.of(struct.pack("d", stop_at) + states.ljust(_CALL_BYTES * calls, b"\0")))
 
     @classmethod
     def open(cls, descriptor: int, calls: int) -> Journal:
-        return cls(SharedFile(descriptor, 8 + 8 * calls))
+        return cls(SharedFile(descriptor, 8 + _CALL_BYTES * calls))
 
     def stop(self) -> None:
         """Let no further call start."""
@@ -115,7 +121,8 @@ class Journal:
             if unfinished is not None or state in self._by_state
         }
         states[numbers] = REPORTED
-        return CallResults(states, reported, np.frombuffer(self.seconds, np.float32).copy())
+        seconds, start_ms = np.frombuffer(self.seconds, np.float32), np.frombuffer(self.start_ms, np.int64)
+        return CallResults(states, reported, seconds.copy(), start_ms)
 
     def _read_reported(self) -> None:
         descriptor = self.file.descriptor

@@ -152,6 +152,7 @@ class ConsumerArguments:
             () if self.retry_delays is None else _parse_delays_ms(self.retry_delays),
             None if self.max_age is None else _parse_max_age_ms(self.max_age),
             self.newest_only,
+            self.trace,
         )
 
     def expect_no_conflict(self) -> None:

@@ -34,6 +34,8 @@ FAILED = pa.schema(
         ("failed_ms", pa.int64()),
     ]
 )
+# The start of calls in epoch milliseconds, and their duration in milliseconds, as the two columns of an array.
+NO_TIMES = np.empty((0, 2), np.int64)
 # A run's result lists this many distinct errors, each shortened to this length.
 ERRORS_LISTED, LISTED_ERROR_CHARS = 20, 300
 # Errors that quote their message are all distinct, so only about this many are counted.
@@ -101,6 +103,7 @@ class BatchOutcome:
         repeated_tasks: The number of tasks that Spark had started before.
         invalid_result: The error of a call that has returned an invalid value. Its messages have failed.
         isolated: The messages that were delivered again because their call was under way when its process ended.
+        times: For a trace, those of each `delivered` message's call, or of the one call of them all. See NO_TIMES.
     """
 
     delivered: pa.Table
@@ -113,6 +116,7 @@ class BatchOutcome:
     invalid_result: str | None = None
     isolated: int = 0
     staged: StagedFailures = field(default_factory=StagedFailures)
+    times: np.ndarray = field(default_factory=lambda: NO_TIMES, compare=False)
 
     @classmethod
     def combine(cls, outcomes: Sequence[BatchOutcome]) -> BatchOutcome:
@@ -128,6 +132,7 @@ class BatchOutcome:
             next((each.invalid_result for each in outcomes if each.invalid_result), None),
             sum(each.isolated for each in outcomes),
             sum((each.staged for each in outcomes), StagedFailures()),
+            np.concatenate([NO_TIMES, *(each.times for each in outcomes)]),
         )
 
     @property

@@ -134,6 +134,7 @@ class CallOptions:
         retry_delays_ms: The group's own backoff schedule, whose last delay repeats. Empty for the store's.
         max_age_ms: How long after it first fell due a message may still be called.
         newest_only: Skip a message if a newer one has the same keys.
+        is_traced: Report the start and duration of each call.
     """
 
     batch_size: int = 1
@@ -146,6 +147,7 @@ class CallOptions:
     retry_delays_ms: tuple[int, ...] = ()
     max_age_ms: int | None = None
     newest_only: bool = False
+    is_traced: bool = False
 
     @property
     def is_serial(self) -> bool:

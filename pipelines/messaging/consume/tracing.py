@@ -5,10 +5,10 @@ from itertools import count
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
-from pyspark.sql import Column
+from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.engine.spark_internals.catalyst import search
+from commitlake.pipelines.engine.spark_internals.catalyst import number_at, search
 from commitlake.pipelines.errors import describe_failure
 from commitlake.pipelines.messaging.consume.batch_outcome import BatchOutcome
 from commitlake.pipelines.messaging.consume.fetching.batches import POSITIONS, FetchBatch
@@ -31,9 +31,9 @@ def trace_deliveries(context: JobContext, group: str, batch: FetchBatch, outcome
     if not outcome.delivered.num_rows:
         return
     spark, request_id = context.spark, f"{context.run_id}:{next(_sequence)}"
-    delivered = batch.rows.where(_is_among(batch, outcome.delivered))
+    rows = batch.rows
     if not (newest := context.store.snapshot()).is_empty(ERASURES):  # a trace quotes its message's keys
-        delivered = without_erased(delivered, newest.read(ERASURES))
+        rows = without_erased(rows, newest.read(ERASURES))
     # RocketMQ's traces have no code for RetryLater.
     return_types = pc.replace_substring(outcome.failed["return_type"], RETRY_LATER, "EXCEPTION")
     returned = pa.table({"physical_offset": outcome.failed["source_offset"], "return_type": return_types})
@@ -41,10 +41,11 @@ def trace_deliveries(context: JobContext, group: str, batch: FetchBatch, outcome
     if (staged := outcome.staged.rows) is None:
         failed = F.broadcast(failed)
     else:
-        delivered, failed = in_bulk(delivered), failed.union(staged.select("source_offset", "return_type"))
-    messages = as_messages(delivered).join(failed, "physical_offset", "left")
-    cost_ms = round(sum(outcome.task_seconds) * 1_000 / outcome.delivered.num_rows)
-    traces = traces_of_consumption(messages, group, request_id, context.now_ms, cost_ms)
+        rows, failed = in_bulk(rows), failed.union(staged.select("source_offset", "return_type"))
+    messages = _with_times(as_messages(rows), batch, outcome).join(failed, "physical_offset", "left")
+    if context.fixed_now_ms is not None:
+        messages = messages.withColumn("start_ms", F.lit(context.fixed_now_ms))
+    traces = traces_of_consumption(messages, group, request_id)
     try:
         put_traces(context, traces, f"{TRACE_PREFIX}{request_id}")
     except Exception as failure:
@@ -54,9 +55,20 @@ def trace_deliveries(context: JobContext, group: str, batch: FetchBatch, outcome
         context.warn(f"Delivered messages were not traced: {describe_failure(failure)}")
 
 
-def _is_among(batch: FetchBatch, positions: pa.Table) -> Column:
-    """Match a batch's rows by queue and offset. A join would have the driver collect the positions for its broadcast."""
-    queues, offsets = (positions.column(name).to_numpy() for name in POSITIONS.names)
+def _with_times(messages: DataFrame, batch: FetchBatch, outcome: BatchOutcome) -> DataFrame:
+    """Keep a batch's delivered messages, and add their call's `start_ms` and `cost_ms`.
+
+    It searches arrays, because a join would have the driver collect the positions for its broadcast.
+    """
+    queues, offsets = (outcome.delivered.column(name).to_numpy() for name in POSITIONS.names)
     starts, width = np.array([each.from_offset for each in batch.ranges], np.int64), len(batch.ranges)
-    keys = np.sort((offsets - starts[queues]) * width + queues)
-    return search(keys, batch.distance() * width + F.col("queue")) >= 0
+    keys = (offsets - starts[queues]) * width + queues
+    order = np.argsort(keys)
+    start_ms, cost_ms = np.broadcast_to(outcome.times, (len(keys), 2))[order].T
+    index = F.col("call")
+    found = batch.with_queue(messages).withColumn(
+        "call", search(keys[order], batch.distance() * width + F.col("queue"))
+    )
+    return found.where(index >= 0).withColumns(
+        {"start_ms": number_at(start_ms, index), "cost_ms": number_at(cost_ms, index)}
+    )

@@ -49,22 +49,20 @@ def traces_of_sends(messages: DataFrame) -> DataFrame:
     return _trace_messages(messages, record)
 
 
-def traces_of_consumption(
-    messages: DataFrame, group: str, call: str, now_ms: int, cost_time_ms: int
-) -> DataFrame:
+def traces_of_consumption(messages: DataFrame, group: str, call: str) -> DataFrame:
     """Build a RocketMQ trace message per consumed message, recording the start and the outcome of its listener call.
 
     Args:
-        messages: Rows of the `messages` view plus `return_type`, which is one of RETURN_TYPES or null for SUCCESS.
+        messages: Rows of the `messages` view plus their call's `start_ms`, `cost_ms` and `return_type`, which is one of
+            RETURN_TYPES or null for SUCCESS.
         call: Identifies the listener invocation. It is hashed with the message id to form the request id.
-        cost_time_ms: Average listener time per message in the fetch batch.
     """
     request_id = upper_md5(F.concat(F.lit(call), F.col("message_id")))
     return_type = F.coalesce("return_type", F.lit("SUCCESS"))
     code = F.array_position(F.array(*[F.lit(name) for name in RETURN_TYPES]), return_type) - 1
     before = _record(
         F.lit("SubBefore"),
-        F.lit(now_ms),
+        F.col("start_ms"),
         F.lit(REGION),
         F.lit(group),
         request_id,
@@ -76,11 +74,11 @@ def traces_of_consumption(
         F.lit("SubAfter"),
         request_id,
         _msg_id(),
-        F.lit(cost_time_ms),
+        F.col("cost_ms"),
         return_type == "SUCCESS",
         F.col("properties")["KEYS"],
         code,
-        F.lit(now_ms),
+        F.col("start_ms") + F.col("cost_ms"),
         F.lit(group),
     )
     return _trace_messages(messages, F.concat(before, after))

@@ -29,7 +29,12 @@ def failures(options: CallOptions, *outcomes: ListenerOutcome) -> pa.Table:
     batch = pa.record_batch({**columns, **zeros, "stored_properties": [*KEYS]})
     source = MessageSource("g", [("T", 0)], tries={0: {1: 2}})
     plan, calls = CallPlan.of(source, options, batch, numbers, options.batch_size), len(outcomes)
-    results = CallResults(np.full(calls, REPORTED), dict(enumerate(outcomes)), np.zeros(calls, np.float32))
+    results = CallResults(
+        np.full(calls, REPORTED),
+        dict(enumerate(outcomes)),
+        np.zeros(calls, np.float32),
+        np.zeros(calls, np.int64),
+    )
     return FinishedCalls.of(plan, results, np.ones(calls, bool)).outcome.failed
 
 

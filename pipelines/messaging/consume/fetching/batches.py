@@ -177,6 +177,10 @@ class FetchBatch:
         ]
         return replace(self, rows=reduce(DataFrame.union, parts))
 
+    def with_queue(self, messages: DataFrame) -> DataFrame:
+        """Add `queue` again to rows that were derived from `rows`, and have their topic, queue id and queue offset."""
+        return _in_ranges(messages, self.ranges)
+
     def distance(self) -> Column:
         """Return a column with each message's queue offset minus the first offset that this batch reads from its queue."""
         return F.col("queue_offset") - _looked_up([each.from_offset for each in self.ranges], "queue")

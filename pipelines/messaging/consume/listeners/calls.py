@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Any
 
-from commitlake.pipelines.engine.plugins.call_runner import CallFailure, CallRunner, CallTimeout
+from commitlake.pipelines.engine.plugins.call_runner import Call, CallFailure, CallRunner, CallTimeout
 from commitlake.pipelines.engine.plugins.names import describe_exception, text_of
 from commitlake.pipelines.engine.plugins.signatures import Slot, context_argument, signature_of, with_slot
 from commitlake.pipelines.engine.plugins.tracebacks import Tracebacks
@@ -162,9 +162,9 @@ def listener_call(
     return call
 
 
-def bind_refusal(error: str, listener: Listener, runner: CallRunner) -> Callable[[int], ListenerOutcome]:
+def bind_refusal(error: str, listener: Listener, runner: CallRunner) -> Call:
     """Return a function that dead-letters the messages of a call, without invoking the listener."""
-    return lambda _: ListenerOutcome(-1, -1, "EXCEPTION", error)
+    return runner.noting_starts(lambda _: ListenerOutcome(-1, -1, "EXCEPTION", error))
 
 
 def _interpret(status: Any, context: ConsumeContext, messages: int) -> ListenerOutcome | int:

@@ -71,11 +71,12 @@ def deliver_dataframe(
         ledger.record(_statuses(function(messages.withColumn("topic", topic))))
     except Exception as failure:
         if (hold := requested_hold(failure)) is not None:
-            return _held(ledger.firsts(), hold)
+            times = _times_since(began)
+            return replace(_held(ledger.firsts(), hold), times=times)
         if isinstance(failure, ExceptionGroup):  # the job's error quotes the text, which would name no member
             raise ExceptionGroup(describe_exception(failure), failure.exceptions) from failure
         raise
-    seconds = time.monotonic() - began
+    seconds, times = time.monotonic() - began, _times_since(began)
     return replace(
         ledger.failures(system_time_ms()),
         delivered=ledger.positions,
@@ -83,7 +84,13 @@ def deliver_dataframe(
         task_seconds=[seconds],
         repeated_tasks=0,  # the tasks that find the failures run no code of the user's
         durations=CallDurations.of(np.array([seconds])),
+        times=times,
     )
+
+
+def _times_since(began: float) -> np.ndarray:
+    cost_ms = round((time.monotonic() - began) * 1_000)
+    return np.array([[system_time_ms() - cost_ms, cost_ms]])
 
 
 class _Ledger(ABC):

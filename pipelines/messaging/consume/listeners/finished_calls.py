@@ -11,7 +11,7 @@ import pyarrow.compute as pc
 
 from commitlake.pipelines.engine.plugins.call_runner import Bind, CallFailure
 from commitlake.pipelines.engine.plugins.journal import CallResults
-from commitlake.pipelines.messaging.consume.batch_outcome import FAILED, BatchOutcome
+from commitlake.pipelines.messaging.consume.batch_outcome import FAILED, NO_TIMES, BatchOutcome
 from commitlake.pipelines.messaging.consume.fetching.batches import POSITIONS
 from commitlake.pipelines.messaging.consume.listeners.calls import ListenerOutcome
 from commitlake.pipelines.messaging.consume.listeners.plan import CallPlan
@@ -62,6 +62,10 @@ class FinishedCalls:
         invalid_result = next((each.error for each in reported.values() if each.is_invalid), None)
         is_delivered = is_chosen & ~is_suspect
         rows, batch = plan.rows_of(is_delivered), plan.batch
+        times = NO_TIMES
+        if plan.options.is_traced:
+            per_call = np.column_stack([results.start_ms, (seconds * 1_000).round().astype(np.int64)])
+            times = plan.per_row(per_call)[plan.per_row(is_delivered)]
         outcome = BatchOutcome(
             # A copy, which does not keep the bodies in memory.
             pa.table([batch.column(name).take(rows) for name in POSITIONS.names], schema=POSITIONS),
@@ -71,6 +75,7 @@ class FinishedCalls:
             [],
             durations=CallDurations.of(seconds[is_delivered]),
             invalid_result=invalid_result,
+            times=times,
         )
         suspects = plan.rows_of(is_suspect) if is_suspect.any() else rows[:0]
         return cls(rows, suspects, outcome, partial(plan.bind_hook, ended), len(ended))

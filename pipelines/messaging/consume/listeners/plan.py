@@ -116,8 +116,12 @@ class CallPlan:
 
     def rows_of(self, is_chosen: np.ndarray) -> np.ndarray:
         """Return the rows of the calls that a mask selects, by queue and offset."""
+        return self.rows[self.per_row(is_chosen)]
+
+    def per_row(self, per_call: np.ndarray) -> np.ndarray:
+        """Repeat each call's value for its messages, in the order of `rows`."""
         order = np.argsort(self.starts)
-        return self.rows[np.repeat(is_chosen[order], (self.ends - self.starts)[order])]
+        return np.repeat(per_call[order], (self.ends - self.starts)[order], axis=0)
 
     def message_reader(self) -> MessageReader:
         """Return a function that builds the messages of a call."""
@@ -146,6 +150,8 @@ class CallPlan:
         call = listener_call(
             listener, runner, self.source.group, self.options, messages_of, self.stops_if_invalid
         )
+        if self.options.is_traced:
+            call = runner.noting_starts(call)
         if not self.options.orderly:
             return call
         queues, blocked = self.queues.tolist(), set[int]()

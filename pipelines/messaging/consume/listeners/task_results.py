@@ -23,6 +23,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.batch_outcome import (
     FAILED,
+    NO_TIMES,
     BatchOutcome,
     StagedFailures,
     first_positions,
@@ -114,22 +115,29 @@ def run_tasks(rows: DataFrame, work: TaskWork, staging: BatchStaging | None) -> 
 
 @dataclass(frozen=True)
 class _PackedOutcome:
-    """A task's outcome, whose delivered positions are compressed differences. A range of them takes a few bytes."""
+    """A task's outcome, whose positions and times are compressed differences. A range of positions takes a few bytes."""
 
     outcome: BatchOutcome
     positions: Sequence[bytes]
+    times: bytes
 
     @classmethod
     def of(cls, outcome: BatchOutcome) -> _PackedOutcome:
         steps = (np.ediff1d(np.insert(column.to_numpy(), 0, 0)) for column in outcome.delivered.columns)
-        return cls(replace(outcome, delivered=POSITIONS.empty_table()), [*map(zlib.compress, steps)])
+        times = zlib.compress(np.diff(outcome.times, axis=0, prepend=0).tobytes())
+        return cls(
+            replace(outcome, delivered=POSITIONS.empty_table(), times=NO_TIMES),
+            [*map(zlib.compress, steps)],
+            times,
+        )
 
     def unpacked(self) -> BatchOutcome:
         columns: list[np.ndarray] = [
             np.cumsum(np.frombuffer(zlib.decompress(packed), kind), dtype=kind)
             for packed, kind in zip(self.positions, (np.int32, np.int64), strict=True)
         ]
-        return replace(self.outcome, delivered=pa.table(columns, schema=POSITIONS))
+        times = np.frombuffer(zlib.decompress(self.times), np.int64).reshape(-1, 2).cumsum(axis=0)
+        return replace(self.outcome, delivered=pa.table(columns, schema=POSITIONS), times=times)
 
 
 def _combined(pickled: Sequence[bytes]) -> BatchOutcome:

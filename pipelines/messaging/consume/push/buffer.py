@@ -61,12 +61,12 @@ class Progress:
     Attributes:
         delivered: The offsets of the messages whose calls have ended.
         failed: The failed ones, as rows of FAILED.
-        seconds: The time that their calls have taken.
+        times: For a trace, the times of each array of `delivered`. See `BatchOutcome`.
     """
 
     delivered: list[np.ndarray] = field(default_factory=list)
     failed: list[dict[str, Any]] = field(default_factory=list)
-    seconds: float = 0.0
+    times: list[np.ndarray] = field(default_factory=list)
 
 
 class QueueBuffer:
@@ -205,13 +205,18 @@ class QueueBuffer:
         return parts
 
     def finish(
-        self, holder: object, offsets: np.ndarray, failed: Sequence[dict[str, Any]], seconds: float
+        self,
+        holder: object,
+        offsets: np.ndarray,
+        failed: Sequence[dict[str, Any]],
+        times: np.ndarray | None = None,
     ) -> None:
         """Record calls that have ended. A message that blocks its queue is pulled again, with all later ones."""
         self._release(holder, offsets)
         self.progress.delivered.append(offsets)
         self.progress.failed += failed
-        self.progress.seconds += seconds
+        if times is not None:
+            self.progress.times.append(times)
         blocking = [each["queue_offset"] for each in failed if each["is_suspended"]]
         self._finished.append(np.setdiff1d(offsets, blocking) if blocking else offsets)
         self._called_to = int(self._finished[-1].max(initial=self._called_to - 1)) + 1
@@ -254,7 +259,7 @@ class QueueBuffer:
         """Keep the results of a settlement that has failed for the next one."""
         self.progress.delivered += progress.delivered
         self.progress.failed += progress.failed
-        self.progress.seconds += progress.seconds
+        self.progress.times += progress.times
 
     def _first_waiting(self) -> int:
         return min(

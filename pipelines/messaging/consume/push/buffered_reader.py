@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 
 from commitlake.pipelines.engine.runtime.row_functions import with_values
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.messaging.consume.batch_outcome import FAILED, BatchOutcome
+from commitlake.pipelines.messaging.consume.batch_outcome import FAILED, NO_TIMES, BatchOutcome
 from commitlake.pipelines.messaging.consume.client_reader import ClientReader, lost_queue_warning
 from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.fetching.batches import (
@@ -398,5 +398,6 @@ def _outcome_of(queues: Sequence[Progress]) -> BatchOutcome:
         pa.Table.from_pylist(failed, FAILED),
         POSITIONS.empty_table(),
         0,
-        [sum(each.seconds for each in queues)],
+        [],
+        times=np.concatenate([NO_TIMES, *(times for each in queues for times in each.times)]),
     )

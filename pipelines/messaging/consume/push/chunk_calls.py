@@ -86,8 +86,9 @@ class ChunkCalls:
         follows_crash = self.chunk.are_suspects and self.chunk.alone is None
         self._tally.add_calls(replace(outcome, isolated=len(finished.rows)) if follows_crash else outcome)
         indexes, offsets = (column.to_numpy() for column in outcome.delivered.columns)
+        masks = {index: indexes == index for index in np.unique(indexes).tolist()}
         report = ChunkReport(
-            finished={index: offsets[indexes == index] for index in np.unique(indexes).tolist()},
+            finished={index: offsets[mask] for index, mask in masks.items()},
             failed=outcome.failed.to_pylist(),
             seconds=outcome.durations.total_seconds,
             uncalled=self._by_queue(self._plan.rows_of(is_returned)),
@@ -95,6 +96,7 @@ class ChunkCalls:
             hook_calls=(finished.tell_hook, range(finished.ended)) if finished.ended and tells_hook else None,
             failure=None if outcome.invalid_result is None else invalid_result(outcome.invalid_result),
             has_ended=run.has_ended,
+            times={index: outcome.times[mask] for index, mask in masks.items() if len(outcome.times)},
         )
         self._pool.report(self.chunk, report)
         if report.finished:

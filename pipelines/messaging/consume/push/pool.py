@@ -443,7 +443,7 @@ class MessagePool:
             self._error_chars += error_chars(report.failed)
             for index, offsets in report.finished.items():
                 queue, failed = chunk.queues[index], [row for row in report.failed if row["queue"] == index]
-                queue.buffer.finish(chunk, offsets, failed, report.seconds * len(offsets) / messages)
+                queue.buffer.finish(chunk, offsets, failed, report.times.get(index))
                 queue.served_at = time.monotonic()
             for index, rows in report.uncalled.items():
                 chunk.queues[index].buffer.give_back(chunk, rows, chunk.epochs[index], chunk.are_suspects)

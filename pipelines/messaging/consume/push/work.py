@@ -209,6 +209,7 @@ class ChunkReport:
         uncalled: The messages whose calls will not start.
         suspects: The messages that were in a call when their process ended.
         failure: Stops all calls.
+        times: For a trace, the times of the `finished` messages. See `BatchOutcome`.
     """
 
     finished: Mapping[int, np.ndarray]
@@ -219,3 +220,4 @@ class ChunkReport:
     hook_calls: HookCalls | None
     failure: StoreError | None
     has_ended: bool
+    times: Mapping[int, np.ndarray] = field(default_factory=dict)

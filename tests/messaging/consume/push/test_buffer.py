@@ -31,9 +31,9 @@ def test_span_limits_how_far_calls_overtake_a_slow_one():
     buffer.take("slow", 1)
     while room := buffer.room(LIMITS):
         buffer.add(pulled(range(buffer.pulled_to, buffer.pulled_to + room)), buffer.pulled_to + room)
-        buffer.finish("quick", np.array(offsets_of(buffer.take("quick", room))), [], 0)
+        buffer.finish("quick", np.array(offsets_of(buffer.take("quick", room))), [])
     assert (buffer.next_offset, buffer.pulled_to, buffer.messages) == (0, 20, 1)
-    buffer.finish("slow", np.array([0]), [], 0)
+    buffer.finish("slow", np.array([0]), [])
     assert buffer.next_offset == 20
 
 
@@ -64,7 +64,7 @@ def test_each_message_finishes_once_whatever_is_returned_or_dropped(seed):
             offsets, epoch = held.pop(holder)
             chosen = sorted(chance.sample(offsets, chance.randint(1, len(offsets))))
             if chance.random() < 0.6:
-                buffer.finish(holder, np.array(chosen), [], 0)
+                buffer.finish(holder, np.array(chosen), [])
                 finished.extend(chosen)
             else:
                 buffer.give_back(holder, pulled(chosen), epoch, are_suspects=chance.random() < 0.3)
@@ -83,14 +83,14 @@ def test_draining_buffer_pulls_only_the_overtaken_messages():
     buffer = QueueBuffer(0)
     buffer.add(pulled(range(8)), 8)
     buffer.take("stopped", 2)
-    buffer.finish("quick", np.array(offsets_of(buffer.take("quick", 2))), [], 0)
+    buffer.finish("quick", np.array(offsets_of(buffer.take("quick", 2))), [])
     buffer.is_draining = True
     buffer.rewind()
     buffer.give_back("stopped", pulled([0, 1]), 0)
     assert (buffer.is_drained, buffer.room(LIMITS), buffer.called().tolist()) == (False, 4, [2, 3])
 
     buffer.add(pulled([0, 1]), 4)
-    buffer.finish("again", np.array(offsets_of(buffer.take("again", 2))), [], 0)
+    buffer.finish("again", np.array(offsets_of(buffer.take("again", 2))), [])
     assert (buffer.is_drained, buffer.room(LIMITS)) == (False, 0)
     buffer.end_settlement(*buffer.begin_settlement())
     assert (buffer.is_drained, buffer.settled_to) == (True, 4)

@@ -380,7 +380,7 @@ def test_winding_down_calls_only_the_overtaken_messages(group, monkeypatch):
     with own.atomically:
         buffer = own.add(*"abcde").buffer
         first = buffer.take("returns", 2)[0]
-        buffer.finish("overtakes", buffer.take("overtakes", 1)[0]["queue_offset"].to_numpy(), [], 0)
+        buffer.finish("overtakes", buffer.take("overtakes", 1)[0]["queue_offset"].to_numpy(), [])
         buffer.give_back("returns", first, buffer.epoch)
         own.stopped_at = time.monotonic() - pacing.WIND_DOWN_SECONDS - 1
     own.settle()
