@@ -1,20 +1,21 @@
 """A running batch obeys pauses, cancellations and stops, and no later run repeats its successful calls."""
 
-import math
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 
 import pytest
 
 from commitlake import Store
 from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.run import PollLimits
+from commitlake.pipelines.messaging.consume.skipping.clearance import Clearance
+from commitlake.pipelines.messaging.consume.skipping.skipper import Skipper
 from commitlake.pipelines.messaging.consume.tasks import batch_watch
 from commitlake.pipelines.messaging.consume.tasks.task_reader import TaskReader
 from tests.harness import START_MS
 from tests.messaging.consume.instances import RunningInstances
+from tests.storage.log.test_cancelled import cancel_records
 from tests.stored import table_rows
 
 pytestmark = pytest.mark.slow
@@ -152,6 +153,7 @@ def test_constant_cancellations_end_each_batch_but_not_the_run(group, monkeypatc
 
     monkeypatch.setattr(TaskReader, "_fetch", timed_fetch)
     monkeypatch.setattr(batch_watch, "cancellation_count", lambda _: time.monotonic_ns())
+    monkeypatch.setattr(Clearance, "is_revoked", lambda *_: True)
     # Shorter than any fetch, so only every other batch makes calls.
     monkeypatch.setattr(pacing, "TRUSTED_SECONDS", 0.3)
     monkeypatch.setattr(pacing, "WATCH_SECONDS", 0.1)
@@ -161,17 +163,39 @@ def test_constant_cancellations_end_each_batch_but_not_the_run(group, monkeypatc
     assert len(fetched_at) >= 3
 
 
-def test_batch_is_fetched_again_after_its_deadline(group, monkeypatch):
-    deadlines, fetch = [], TaskReader._fetch
+def test_running_tasks_obey_a_cancellation_within_five_seconds(group):
+    group.put(BODIES[:45])
+    offsets = sorted(row.physical_offset for row in table_rows(group.store, "commitlog"))
+    result, cancelled_at = group.during(
+        lambda: group.run("tasks"),
+        lambda: cancel_records(group.store, START_MS, *((offset, "g") for offset in offsets[1:])),
+    )
+    assert group.calls()[-1][1] < cancelled_at + 5
+    assert (group.bodies(), result.cancelled) == (BODIES[: result.consumed], 45 - result.consumed)
 
-    def fetch_with_deadline(*arguments):
-        batch = fetch(*arguments)
-        deadlines.append(math.inf if deadlines else time.monotonic())
-        return replace(batch, calls_until=deadlines[-1])
 
-    monkeypatch.setattr(TaskReader, "_fetch", fetch_with_deadline)
-    group.put(BODIES[:3])
-    assert (group.run("tasks").consumed, len(deadlines), group.bodies()) == (3, 2, BODIES[:3])
+def test_cancellations_of_other_messages_end_only_one_batch(group, monkeypatch):
+    fetches, fetch = [], TaskReader._fetch
+    monkeypatch.setattr(TaskReader, "_fetch", lambda *arguments: fetches.append(1) or fetch(*arguments))
+    monkeypatch.setattr(batch_watch, "cancellation_count", lambda _: time.monotonic_ns())
+    group.put(BODIES[:50])
+    result, _ = group.during(lambda: group.run("tasks"), lambda: None)
+    assert (result.consumed, len(fetches)) == (50, 2)
+
+
+def test_running_tasks_stop_when_their_messages_get_too_old(group, monkeypatch):
+    group.put(BODIES)
+    # The first decision finds them a millisecond younger than the limit.
+    times_ms = iter([START_MS + 59_999])
+    decide = Skipper.decide
+
+    def decide_later(self, batch):
+        self._run.context.fixed_now_ms = next(times_ms, START_MS + 60_000)
+        return decide(self, batch)
+
+    monkeypatch.setattr(Skipper, "decide", decide_later)
+    result, _ = group.during(lambda: group.run("tasks", max_age="1m"), lambda: None)
+    assert 0 < result.consumed == len(BODIES) - result.skipped <= 12
 
 
 def test_stopping_service_ends_its_tasks(group):
