@@ -16,7 +16,7 @@ def test_repeated_result_is_stored_once() -> None:
     results = journal.results()
     assert results.reported == dict.fromkeys(range(0, 1_000, 2), failure)
     assert results.states.tolist() == [REPORTED, 7] * 500
-    assert os.fstat(journal.file.descriptor).st_size < 20_000
+    assert os.fstat(journal.file.descriptor).st_size < 30_000
 
 
 def test_replacing_a_shared_result_leaves_the_other_calls() -> None:

@@ -9,8 +9,8 @@ import pytest
 from commitlake import Store
 from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.run import PollLimits
+from commitlake.pipelines.messaging.consume.skipper import Skipper
 from commitlake.pipelines.messaging.consume.skipping.clearance import Clearance
-from commitlake.pipelines.messaging.consume.skipping.skipper import Skipper
 from commitlake.pipelines.messaging.consume.tasks import batch_watch
 from commitlake.pipelines.messaging.consume.tasks.task_reader import TaskReader
 from tests.harness import START_MS
