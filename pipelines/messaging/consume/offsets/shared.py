@@ -67,17 +67,18 @@ def with_others(
 ) -> tuple[tuple[Write, ...], list[tuple[Deferring, CommittedOffsets]]]:
     """Add other trackers' deferred offsets to a planned write. Returns the writes, and each included tracker's result.
 
-    A tracker is left out if its plan fails, or concerns rows that are already written. Its own commit then follows.
+    A tracker is left out if its plan fails, also writes history, or concerns rows that are already written. Its own commit
+    then follows.
     """
     writes, included = list(own), []
-    if snapshot.groups_share_file(CONSUMER_OFFSETS):
+    if snapshot.groups_share_file(CONSUMER_OFFSETS) or len(own) > 1:
         return tuple(own), []
     taken = {partition for write in writes for partition in _partitions(write)}
     for tracker in others:
         with suppress(Exception):
             plan = tracker.plan_deferred(snapshot)
             partitions = {partition for write in plan.writes for partition in _partitions(write)}
-            if not partitions & taken:
+            if len(plan.writes) <= 1 and not partitions & taken:
                 taken |= partitions
                 writes += plan.writes
                 included.append((tracker, plan.result))

@@ -150,7 +150,8 @@ class OffsetTracker:
             is_replay = options.ignores_offsets and has_started(queue[0], position.committed)
             is_new = queue not in position.committed and not is_replay
             if is_new or queue in self._beyond_end or start > committed.next_offset:
-                self._uncommitted[queue] = self.advance(queue, start, committed.generation, is_exclusive=True)
+                first = self.advance(queue, start, committed.generation, is_exclusive=True)
+                self._uncommitted[queue] = replace(first, is_start=True)
         if options.from_ != From.first:
             self.flush()  # if this run were killed, the next could compute a later start
         return position
@@ -234,7 +235,8 @@ class OffsetTracker:
     def _plan_commit(self, snapshot: Snapshot, advances: Sequence[OffsetAdvance]) -> Plan[CommittedOffsets]:
         if not self._may_commit(snapshot):
             return Plan(result={"reset": [], "taken": [], "recorded": {}})
-        return plan_commit(snapshot, self._group, self._client_id, advances, self._context.now_ms)
+        read_with = self.client.selection.subscription
+        return plan_commit(snapshot, self._group, self._client_id, advances, self._context.now_ms, read_with)
 
     def _rebased(self, advances: Sequence[OffsetAdvance]) -> list[OffsetAdvance]:
         """Account for a commit that another tracker has made for this one since the requests were built."""
@@ -369,7 +371,11 @@ class OffsetTracker:
             offset = max(start_offset(snapshot, start, selection, bounds, committed), bounds.min_offset)
             origin = selection.origin_in(queue[0])
             first = generation if queue[0] == topic else 0
-            advances.append(OffsetAdvance(queue, offset, first, was=offset, is_exclusive=True, origin=origin))
+            advances.append(
+                OffsetAdvance(
+                    queue, offset, first, was=offset, is_exclusive=True, origin=origin, is_start=True
+                )
+            )
             skipped += offset - bounds.min_offset
         if skipped and start.is_default:
             self._context.warn(

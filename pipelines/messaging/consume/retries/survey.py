@@ -150,6 +150,7 @@ def plan_survey(
     tail = tail if can_read_ahead(snapshot) else None
     bounds = read_queues(snapshot, all_queues_of(snapshot, retry_topic(group)), reads_ahead=tail is not None)
     after: dict[Queue, RetryPositions] = {}
+    unstarted: dict[Queue, RetryPositions] = {}
     ranges, warnings = [], list[str]()
     for queue, each in bounds.items():
         known = before.get(queue, RetryPositions())
@@ -172,10 +173,11 @@ def plan_survey(
             begin = first_retry_offset(
                 snapshot, group, start.timestamp_ms, read_queues(snapshot, [queue])[queue], committed
             )
+            unstarted[queue] = after[queue]
             after[queue] = _started(after[queue], begin, RetryRouting.of(snapshot, group), topics)
     changed = {queue: each for queue, each in after.items() if each != before.get(queue, RetryPositions())}
     origins = sorted({origin for of_queue in found.values() for origin in of_queue})
-    plan = plan_retry_positions(snapshot, group, changed, now_ms)
+    plan = plan_retry_positions(snapshot, group, changed, now_ms, unstarted)
     return replace(plan, result={"origins": origins, "warnings": warnings})
 
 
