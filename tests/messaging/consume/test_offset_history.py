@@ -23,6 +23,7 @@ from commitlake.pipelines.messaging.consume.subscriptions.stored import Selectio
 from commitlake.pipelines.storage.encodings.retry_positions import RetryPositions
 from commitlake.pipelines.storage.store.commit import commit
 from tests.harness import START_MS, raw
+from tests.messaging.consume.listeners import Listeners
 from tests.stored import table_rows
 
 pytestmark = pytest.mark.slow
@@ -171,3 +172,12 @@ def test_retries_are_passed_from_the_position_of_their_topic(harness):
     )
     commit(store.store, lambda at: plan_reset(at, "g", {RETRIES: 6}, START_MS))
     assert states(store) == {"g": "sccrrr"}
+
+
+def test_consumer_s_new_filter_and_late_start_are_recorded(store, tmp_path, monkeypatch):
+    accept = ("--listener", Listeners(tmp_path, monkeypatch).name("accept"))
+    job(store, "consume", "g", *accept, "--filter", "a")
+    job(store, "consume", "late", *accept, "--from", "timestamp", "--timestamp", START_MS + 1)
+    store.fill(START_MS + 2, *({"topic": "T", "queue_id": 0, "tags": tag} for tag in "ab"))
+    job(store, "consume", "g", *accept, "--filter", "b")
+    assert states(store) == {"g": "cfcfcffc", "late": "ssssssww"}
