@@ -51,7 +51,7 @@ class MaintainResult(OperationResult):
 
     Attributes:
         segments_expired: Commit log segments deleted by retention.
-        rolled: Pending scheduled and half messages re-appended before their segment was deleted.
+        rolled: Pending scheduled and half messages, and needed cancellations, re-appended before their segment was deleted.
         files_compacted: Data files replaced by merged or sorted ones.
         bytes_freed: Bytes of the deleted data files, and of the temporary files that killed jobs had left.
         group_losses: For each affected consumer group, the `unread` messages, unread `retries` and `dead_letters` that

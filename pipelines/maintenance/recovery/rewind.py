@@ -44,7 +44,9 @@ def _plan_history(snapshot: Snapshot, unknown_are_empty: bool) -> Plan:
     ends, after = read_unverified_log_offsets(snapshot).next_queue_offsets, []
     for row in before:
         end = ends.get((row["topic"], row["queue_id"]), 0 if unknown_are_empty else LONG_MAX)
-        after.append(row | {name: min(row[name], end) for name in ("read_from", "read_to", "next_offset")})
+        limited = {name: min(row[name], end) for name in ("read_from", "read_to", "next_offset")}
+        behind = row["behind"] and {topic: min(offset, end) for topic, offset in row["behind"].items()}
+        after.append({**row, **limited, "behind": behind})
     return Plan() if after == before else Plan((snapshot.replace(OFFSET_HISTORY, after),))
 
 

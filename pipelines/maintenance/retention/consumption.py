@@ -4,6 +4,7 @@ A slave deletes none itself, because replication would restore them.
 """
 
 from collections.abc import Iterable
+from operator import attrgetter
 
 from pyspark.sql import Row
 from pyspark.sql import functions as F
@@ -14,10 +15,13 @@ from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.role import is_slave
 from commitlake.pipelines.storage.store.row_filter import between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.schemas import COMMITLOG, FAILURES, OFFSET_HISTORY, SKIPS
+from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, FAILURES, OFFSET_HISTORY, SKIPS
 
 # A failure is recorded at about the store time of its retry or dead letter. This margin covers clock differences.
 FAILURE_MARGIN_MS = 24 * HOUR_MS
+
+# The key that a row of `offset_history` shares with its row of `consumer_offsets`.
+cursor_of = attrgetter(*CONSUMER_OFFSETS.key)
 
 
 def plan_expire_consumption(snapshot: Snapshot, log_start: int) -> Plan:
@@ -34,13 +38,16 @@ def plan_expire_consumption(snapshot: Snapshot, log_start: int) -> Plan:
 
 
 def retained_history(history: Iterable[Row], log_offsets: LogOffsets) -> list[Row]:
-    """Sort rows of `offset_history`, and drop those below their queue's start. Its last stays, for the next to continue."""
-    rows = sorted(history, key=lambda row: (row.group, row.topic, row.queue_id, row.sequence))
-    last = {(row.group, row.topic, row.queue_id): row for row in rows}
+    """Sort rows of `offset_history`, and drop those whose offsets are all below their queue's start.
+
+    A cursor's last two rows stay, because the next row continues the last one that is not void.
+    """
+    rows = sorted(history, key=attrgetter(*OFFSET_HISTORY.key))
+    last = {cursor_of(row): row.sequence for row in rows}
     return [
         row
         for row in rows
-        if row is last[row.group, row.topic, row.queue_id]
+        if row.sequence >= last[cursor_of(row)] - 1
         or max(row.read_to, row.next_offset) > log_offsets.min_queue_offsets.get((row.topic, row.queue_id), 0)
     ]
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from pyspark.sql import Row
 
-from commitlake.pipelines.maintenance.retention.consumption import retained_history
+from commitlake.pipelines.maintenance.retention.consumption import cursor_of, retained_history
 from commitlake.pipelines.messaging.consume.offsets.committed import keyed_write
 from commitlake.pipelines.replication.replicate.master import Master
 from commitlake.pipelines.storage.encodings.retry_positions import is_position_row
@@ -133,15 +133,15 @@ def plan_offset_history(snapshot: Snapshot, master: Master) -> Plan:
     own, masters = snapshot.rows(OFFSET_HISTORY), master.snapshot.rows(OFFSET_HISTORY)
     if not (own or masters):
         return Plan()
-    queue = attrgetter("group", "topic", "queue_id")
-    local = {*map(queue, snapshot.rows(CONSUMER_OFFSETS))} - {
-        *map(queue, master.snapshot.rows(CONSUMER_OFFSETS))
-    }
-    last = {queue(row): row.sequence for row in sorted(masters, key=attrgetter("sequence"))}
-    kept = [row for row in own if queue(row) in local or row.sequence < last.get(queue(row), 0)]
-    merged = {(queue(row), row.sequence): row for row in (*kept, *masters)}
+    local = {*map(cursor_of, snapshot.rows(CONSUMER_OFFSETS))}
+    local -= {*map(cursor_of, master.snapshot.rows(CONSUMER_OFFSETS))}
+    key = attrgetter(*OFFSET_HISTORY.key)
+    copied = sorted((row for row in masters if cursor_of(row) not in local), key=key)
+    last = {cursor_of(row): row.sequence for row in copied}
+    kept = [row for row in own if cursor_of(row) in local or row.sequence < last.get(cursor_of(row), 0)]
+    merged = {key(row): row for row in (*kept, *copied)}
     rows = retained_history(merged.values(), read_unverified_log_offsets(snapshot))
-    if set(rows) == set(own):
+    if rows == sorted(own, key=key):
         return Plan()
     return Plan((snapshot.replace(OFFSET_HISTORY, rows),), follows_master=master.uri)
 

@@ -11,8 +11,7 @@ from commitlake.pipelines.maintenance.maintain.tiers import TierFile, merge_smal
 from commitlake.pipelines.storage.log.sorted_files import SORTED_TAG
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
-from commitlake.schemas import COMMITLOG, FAILURES
-from tests.harness import START_MS
+from commitlake.schemas import COMMITLOG, FAILURES, SKIPS
 from tests.stored import table_rows
 
 MIB = 1024**2
@@ -85,11 +84,12 @@ def test_log_keeps_its_rows_and_each_file_one_range(harness, monkeypatch):
     assert not scenario.store.delta(COMMITLOG).newest().last_commit.changes_rows
 
 
-def test_failures_are_merged(store, monkeypatch):
-    rows = [("g", offset, 1, START_MS, "failed", offset, "retry:g:0", "retry") for offset in (3, 1, 2)]
+@pytest.mark.parametrize("table", [FAILURES, SKIPS], ids=lambda table: table.name)
+def test_outcomes_are_merged(store, monkeypatch, table):
+    rows = [tuple((dict.fromkeys(table.names) | {"source_offset": offset}).values()) for offset in (3, 1, 2)]
     for row in rows:
-        commit(store, lambda at, row=row: Plan((at.append(FAILURES, [row]),)))
+        commit(store, lambda at, row=row: Plan((at.append(table, [row]),)))
     monkeypatch.setattr(tiers, "NEW_FILES", 2)
-    assert len(merge_small_files(store, FAILURES)) == 3
-    assert store.snapshot().file_count(FAILURES) == 1
-    assert [tuple(row) for row in table_rows(store, "failures")] == sorted(rows)
+    assert len(merge_small_files(store, table)) == 3
+    assert store.snapshot().file_count(table) == 1
+    assert [tuple(row) for row in table_rows(store, table.name)] == sorted(rows)

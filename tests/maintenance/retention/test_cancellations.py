@@ -24,22 +24,12 @@ def skip(offset, group="g"):
     return Row(*SKIPS.names)(group, "", offset, offset, 0, "too_old", START_MS)
 
 
-def history(sequence, read_from, read_to, next_offset, group="g"):
-    values = (
-        group,
-        "T",
-        0,
-        sequence,
-        "reset",
-        read_from,
-        read_to,
-        next_offset,
-        sequence,
-        None,
-        None,
-        START_MS,
-    )
-    return Row(*OFFSET_HISTORY.names)(*values)
+def history(sequence, read_from, read_to, next_offset, group="g", **more):
+    values = dict.fromkeys(OFFSET_HISTORY.names) | {
+        "group": group, "topic": "T", "queue_id": 0, "client_id": "", "sequence": sequence, "cause": "reset",
+        "read_from": read_from, "read_to": read_to, "behind": {}, "next_offset": next_offset, "generation": sequence,
+    }  # fmt: skip
+    return Row(**values | more)
 
 
 def append(store, table, *rows, key=""):
@@ -69,13 +59,13 @@ def test_cancellation_is_rolled_until_its_message_expires(harness, monkeypatch):
     close_segment(one, FIRST_MS)
     filler = one.rows()[-1].physical_offset
     append(one.store, SKIPS, skip(plain), skip(filler))
-    append(one.store, OFFSET_HISTORY, history(0, 0, 0, 1), history(1, 1, 1, 1))
+    append(one.store, OFFSET_HISTORY, history(0, 0, 0, 1), history(1, 1, 1, 1), history(2, 1, 1, 1))
 
     assert apply_retention(one.store.uri, FIRST_MS, 1).rolled == 3
     assert cancellations(one.store) == [(timer, "a"), (timer, "b")]
     snapshot = one.store.snapshot()
     assert snapshot.rows(SKIPS) == (skip(filler),)
-    assert snapshot.rows(OFFSET_HISTORY) == (history(1, 1, 1, 1),)
+    assert snapshot.rows(OFFSET_HISTORY) == (history(1, 1, 1, 1), history(2, 1, 1, 1))
 
     close_segment(one, SECOND_MS)
     with monkeypatch.context() as patch:
@@ -129,8 +119,9 @@ def test_erasure_neither_matches_nor_changes_a_cancellation(harness):
     assert cancellations(one.store) == [(ann, "g"), (bob, "g")]
 
 
-@pytest.mark.parametrize(("start", "sequences"), [(0, [0, 1, 2, 3]), (30, [1, 3]), (100, [3])])
+@pytest.mark.parametrize(("start", "sequences"), [(0, [0, 1, 2, 3, 4]), (30, [1, 3, 4]), (100, [3, 4])])
 def test_history_stays_while_its_range_has_messages(start, sequences):
     rows = [history(0, 0, 0, 20), history(1, 20, 100, 10), history(2, 10, 20, 30), history(3, 30, 30, 30)]
+    rows.append(history(4, 30, 30, 30))
     log_offsets = LogOffsets(0, 0, 0, 0, {("T", 0): 100}, {("T", 0): start})
     assert [row.sequence for row in retained_history(reversed(rows), log_offsets)] == sequences

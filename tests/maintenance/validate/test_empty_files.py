@@ -15,8 +15,9 @@ from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.direct_reads import read_files
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.store import StoreTables
-from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, EPOCHS
+from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, EPOCHS, OFFSET_HISTORY, SKIPS
 from tests.harness import START_MS, StoreHarness
+from tests.maintenance.retention.test_cancellations import append, skip
 from tests.maintenance.validate.damages import commits, data_files
 
 QUICK_SUITE = ("--suite", "caches")
@@ -101,10 +102,14 @@ def test_group_gets_new_messages_after_the_last_append_was_given_up(harness) -> 
         store.job(
             "reset_offsets", START_MS, "--group", "g", "--topic", "T", "--queue-id", 0, "--to-offset", 2
         )
+        old, torn = (skip(row.physical_offset) for row in store.rows())
+        append(store.store, SKIPS, old, torn)
     refused = store.job("put_messages", START_MS, "--input", store.input(message("no")), exit_status=1)
     assert "DELTA_COMMIT_EMPTY" in str(refused)
     assert "put them again" in store.job("validate", START_MS, *QUICK_SUITE, "--repair").stderr
     assert [row.next_offset for row in store.store.snapshot().rows(CONSUMER_OFFSETS)] == [1]
+    assert [row.next_offset for row in store.store.snapshot().rows(OFFSET_HISTORY)] == [1]
+    assert store.store.snapshot().rows(SKIPS) == (old,)
     store.put(START_MS, message("next"))
     store.job("dispatch", START_MS)
     assert bodies(store) == ["old", "next"]

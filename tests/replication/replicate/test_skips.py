@@ -20,7 +20,7 @@ def commit_offset(store, group, offset):
 
 def recorded(store):
     snapshot = store.snapshot()
-    return set(snapshot.rows(SKIPS)), set(snapshot.rows(OFFSET_HISTORY))
+    return set(snapshot.rows(SKIPS)), sorted(snapshot.rows(OFFSET_HISTORY))
 
 
 def finished(store):
@@ -43,7 +43,7 @@ def test_failover_and_backup_keep_cancellations_and_skips(pair, tmp_path):
     backup.job("dispatch", START_MS, "--rebuild")
 
     for store in (slave.store, backup.store):
-        assert recorded(store) == ({skip(0)}, {history(0, 0, 0, 1)})
+        assert recorded(store) == ({skip(0)}, [history(0, 0, 0, 1)])
         assert (cancellations(store), finished(store)) == ([(0, "g")], [0])
 
 
@@ -51,35 +51,35 @@ def test_slave_keeps_rows_that_only_it_needs(pair):
     master, slave = pair
     master.put(START_MS, FILLER)
     master.job("dispatch", START_MS)
-    rows = {history(0, 0, 0, 1), history(1, 1, 1, 1)}
+    rows = [history(0, 0, 0, 1), history(1, 1, 1, 1), history(2, 1, 1, 1)]
     append(master.store, SKIPS, skip(0), skip(1024))
     append(master.store, OFFSET_HISTORY, *rows)
     commit_offset(master.store, "g", 1)
     slave.job("replicate", START_MS)
     # The master resets g, so g's skip on the slave must go.
     append(slave.store, SKIPS, skip(1024, "local"), skip(1100))
-    append(slave.store, OFFSET_HISTORY, history(0, 0, 0, 1, "local"), history(2, 1, 1, 0))
+    append(slave.store, OFFSET_HISTORY, history(0, 0, 0, 1, "local"), history(3, 1, 1, 0))
     commit_offset(slave.store, "local", 1)
     assert apply_retention(master.store.uri, START_MS, 0).segments == 1
-    assert recorded(master.store) == ({skip(1024)}, {history(1, 1, 1, 1)})
+    assert recorded(master.store) == ({skip(1024)}, rows[1:])
 
     slave.job("replicate", START_MS)
     skips = {skip(0), skip(1024), skip(1024, "local")}
-    assert recorded(slave.store) == (skips, {*rows, history(0, 0, 0, 1, "local")})
+    assert recorded(slave.store) == (skips, [*rows, history(0, 0, 0, 1, "local")])
     versions = [slave.store.snapshot().version(table) for table in (SKIPS, OFFSET_HISTORY)]
     slave.job("replicate", START_MS)
     assert [slave.store.snapshot().version(table) for table in (SKIPS, OFFSET_HISTORY)] == versions
 
-    commit(master.store, lambda at: Plan((at.replace(OFFSET_HISTORY, []),)))  # as `unsubscribe` does
+    commit(master.store, lambda at: Plan((at.replace(OFFSET_HISTORY, []),)))
     slave.job("replicate", START_MS)
-    assert recorded(slave.store)[1] == {history(0, 0, 0, 1, "local")}
+    assert recorded(slave.store)[1] == [history(0, 0, 0, 1, "local")]
 
 
 def test_truncation_forgets_reused_offsets(split):
     old, new = split
     offsets = [row.physical_offset for row in old.rows()]
     append(old.store, SKIPS, *map(skip, offsets))
-    append(old.store, OFFSET_HISTORY, history(0, 0, 1, 3), history(1, 3, 4, 4))
+    append(old.store, OFFSET_HISTORY, history(0, 0, 1, 3), history(1, 3, 4, 4, behind={"T": 3}))
     append(old.store, FINISHED_AHEAD, ("g", "T", 0, "", 0, 3, 8), key="g")
     commit_offset(old.store, "g", 4)
 
@@ -89,5 +89,8 @@ def test_truncation_forgets_reused_offsets(split):
             old.job("replicate", START_MS + 3, "--master", new.store.uri).result["truncated_from"]
             == offsets[2]
         )
-    assert recorded(old.store) == ({*map(skip, offsets[:2])}, {history(0, 0, 1, 2), history(1, 2, 2, 2)})
+    assert recorded(old.store) == (
+        {*map(skip, offsets[:2])},
+        [history(0, 0, 1, 2), history(1, 2, 2, 2, behind={"T": 2})],
+    )
     assert finished(old.store) == []
