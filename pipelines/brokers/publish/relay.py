@@ -151,7 +151,8 @@ def _relay_queues(
             for lane, end in each.ahead.items()
         }
         unsent = rows.where(offset >= _looked_up(ahead, sequence)) if ahead else rows
-        if (skips := skip_cancelled(publisher.context, subscription.group, batch, unsent)) is not None:
+        skips = skip_cancelled(publisher.context, subscription.group, batch, unsent, tracker.truncations)
+        if skips is not None:
             unsent = unsent.join(skips, SKIP_COLUMNS, "left_anti")
         progress = publisher.send(
             outgoing_rows(unsent, F.lit(target), sequence, marks, is_from_broker()), batch.largest_size, width

@@ -4,6 +4,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.messaging.consume.fetching.batches import FetchBatch
+from commitlake.pipelines.messaging.consume.offsets.truncations import KnownTruncations
 from commitlake.pipelines.reading.query.cancelled import is_cancelled_in, with_cancellations, with_owner
 from commitlake.pipelines.storage.encodings.skip_reasons import SkipReason
 from commitlake.pipelines.storage.store.context import JobContext
@@ -16,7 +17,9 @@ from commitlake.schemas import SKIPS
 SKIP_COLUMNS = ["physical_offset", "generation"]
 
 
-def skip_cancelled(context: JobContext, group: str, batch: FetchBatch, unsent: DataFrame) -> DataFrame | None:
+def skip_cancelled(
+    context: JobContext, group: str, batch: FetchBatch, unsent: DataFrame, truncations: KnownTruncations
+) -> DataFrame | None:
     """Record the cancelled rows of `unsent` in `skips`.
 
     Returns:
@@ -40,7 +43,11 @@ def skip_cancelled(context: JobContext, group: str, batch: FetchBatch, unsent: D
 
     def plan(at: Snapshot) -> Plan:
         new = wanted.join(at.read(SKIPS, near), list(SKIPS.key), "left_anti").select(*SKIPS.names)
-        return Plan(() if new.isEmpty() else (at.append(SKIPS, new),))
+        if new.isEmpty():
+            return Plan(())
+        write = at.append(SKIPS, new)  # first, so that a truncation after the check conflicts
+        truncations.expect_no_other(at, group)
+        return Plan((write,))
 
     context.commit(plan)
     if not (recorded := context.store.snapshot()).may_have(SKIPS, near):
