@@ -104,7 +104,7 @@ groups:
         annotations:
           summary: >-
             Group {{ $labels.group }} has dead letters on {{ $labels.broker_name }}.
-            Query dead_letters, fix the cause and redrive.
+            Query dead_letters, fix the cause and redrive, or cancel them.
 
       # The table keeps its rows, so this alert ends an hour after the last rejection.
       - alert: CommitlakeMessagesRejected

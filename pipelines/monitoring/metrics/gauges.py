@@ -12,7 +12,15 @@ GAUGES: Mapping[str, tuple[str, tuple[str, ...]]] = {
     "log_end_offset_bytes": ("Physical offset at which the commit log ends.", ()),
     "dispatch_lag_messages": ("Messages that await dispatch.", ()),
     "dispatch_lag_seconds": ("Age of the oldest message that awaits dispatch, or 0.", ()),
-    "consumer_lag_messages": ("Dispatched messages that a group has not consumed.", ("group", "topic")),
+    "consumer_lag_messages": (
+        "Dispatched messages that a group has not consumed. Cancelled ones count until it passes them.",
+        ("group", "topic"),
+    ),
+    "consumer_skipped_messages": (
+        "Retained messages that a group has passed without a call: cancelled, too_old, replaced, before its start, or "
+        "by a reset. Absent for a reason without any.",
+        ("group", "reason"),
+    ),
     "consumer_oldest_unread_message_age_seconds": (
         "Age of the oldest dispatched message that a group has not consumed. Absent without lag.",
         ("group", "topic"),
@@ -45,7 +53,7 @@ GAUGES: Mapping[str, tuple[str, tuple[str, ...]]] = {
         "Open transactions whose last check failed. Absent for a producer group without any.",
         ("producer_group",),
     ),
-    "dead_letters": ("Dead letters that have not been redriven.", ("group",)),
+    "dead_letters": ("Dead letters that are neither redriven nor cancelled.", ("group",)),
     "rejected_messages": ("Input rows and inbox messages that are in the table rejected_messages.", ()),
     "inbox_quarantined_files": (
         "Files in the quarantine of the inbox of the job that serves the metrics.",
@@ -136,6 +144,7 @@ def _samples(store: StoreReadings) -> Iterator[tuple]:
     yield "oldest_incomplete_erasure_age_seconds", age_seconds(store.erasures)
     yield "metrics_timestamp_seconds", store.read_ms / 1000
     yield from (("consumer_lag_messages", *row) for row in store.consumer_lag)
+    yield from (("consumer_skipped_messages", *row) for row in store.skipped)
     for group, topic, stored_ms in store.oldest_unread:
         yield "consumer_oldest_unread_message_age_seconds", group, topic, age_seconds(Backlog(1, stored_ms))
     for group, topic, since_ms in store.retention_waits:

@@ -21,6 +21,7 @@ from commitlake.pipelines.messaging.transaction.check_failures import count_fail
 from commitlake.pipelines.reading.query.holds import GroupState, held_offsets, stopped_groups
 from commitlake.pipelines.reading.query.queues import coverage_if_behind, read_queues
 from commitlake.pipelines.reading.query.scheduled import summarize_scheduled
+from commitlake.pipelines.reading.query.skipped import count_skipped
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
 from commitlake.pipelines.storage.encodings.retry_positions import is_position_row
 from commitlake.pipelines.storage.log.archive_positions import read_archive_positions, read_losses
@@ -71,7 +72,8 @@ class StoreReadings:
         group_successes: When each consumer group of the job that serves the metrics last succeeded, or 0.
         slaves: Rows of (replica id, bytes of the log that this slave has not acknowledged, time of its last report).
         consumer_lag: Rows of (group, topic, number of unconsumed messages).
-        dead_letters: Rows of (group, number of dead letters that have not been redriven).
+        dead_letters: Rows of (group, number of dead letters that are neither redriven nor cancelled).
+        skipped: Rows of (group, reason, number of messages that the group has left out or passed over).
         jobs: Rows of (job, status, end time of the latest such run in epoch seconds).
         targets: Rows of (URI, topic, the messages that this materialized table has yet to process).
         archive_lag: Rows of (topic, number of upstream messages that await archiving).
@@ -113,6 +115,7 @@ class StoreReadings:
     oldest_unread: Sequence[tuple[str, str, int]] = ()
     failing_checks: Sequence[tuple[str, int]] = ()
     retention_waits: Sequence[tuple[str, str, int]] = ()
+    skipped: Sequence[tuple[str, str, int]] = ()
     rejected_messages: int = 0
     quarantined_files: int | None = None
     kept_files: Backlog | None = None
@@ -165,13 +168,16 @@ def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
         failing_checks=_failing_checks(snapshot, reader),
         consumer_lag=[row[:3] for row in progress],
         oldest_unread=oldest_unread,
+        skipped=count_skipped(snapshot),
         stopped_groups=stopped_groups(snapshot, now_ms),
         held_offsets=held_offsets(snapshot),
         retention_waits=retention_waits(snapshot, oldest_unread, now_ms),
         rejected_messages=0
         if snapshot.is_empty(REJECTED_MESSAGES)
         else aggregate(REJECTED_MESSAGES.name, (), "count(*)")[0][0],
-        dead_letters=aggregate("dead_letters", ("group",), "count_if(NOT redriven)") if has_dead else [],
+        dead_letters=aggregate("dead_letters", ("group",), "count_if(NOT redriven AND NOT cancelled)")
+        if has_dead
+        else [],
         jobs=aggregate("job_runs", ("job", "status"), "max(started_ms / 1000 + seconds)"),
         targets=[
             (each.uri, each.topic, Backlog(*waiting))

@@ -28,6 +28,7 @@ DEAD_LETTERS = report_query(
     SELECT `group`, original_topic,
            count(*) AS dead_letters,
            count_if(redriven) AS redriven,
+           count_if(cancelled) AS cancelled,
            max(reconsume_times) AS most_failures,
            max(store_timestamp) AS last_ms
     FROM dead_letters
@@ -43,7 +44,7 @@ NEWEST_DEAD_LETTERS = report_query(
     SELECT store_timestamp, `group`, original_topic, message_id, physical_offset, error,
            substring(body_text, 1, 200) AS body
     FROM dead_letters
-    WHERE NOT redriven
+    WHERE NOT redriven AND NOT cancelled
     ORDER BY physical_offset DESC
     LIMIT {ROWS_SHOWN}
     """,
@@ -90,7 +91,7 @@ REJECTED = report_query(
 def failures(found: Mapping[str, ReportRows], now_ms: int) -> Section:
     retries, dead, rejected = found["retries"], found["dead"], found["rejected"]
     reasons = found["reasons"]
-    left = dead.total("dead_letters") - dead.total("redriven")
+    left = dead.total("dead_letters") - dead.total("redriven") - dead.total("cancelled")
     counted = [
         plural(retries.total("retries"), "retry", "retries"),
         plural(dead.total("dead_letters"), "dead letter"),
@@ -104,6 +105,7 @@ def failures(found: Mapping[str, ReportRows], now_ms: int) -> Section:
         counts = (
             ReportColumn("dead_letters", "Dead letters", "count"),
             ReportColumn("redriven", "Redriven", "count"),
+            ReportColumn("cancelled", "Cancelled", "count"),
         )
         tables.append(_by_group("Dead letters", "dead_letters", dead, *counts))
     tables += [detail for detail in _reason_tables(found) if detail.rows]
@@ -145,7 +147,7 @@ def failures(found: Mapping[str, ReportRows], now_ms: int) -> Section:
 def _reason_tables(found: Mapping[str, ReportRows]) -> tuple[ReportTable, ...]:
     return (
         table(
-            "Newest dead letters not redriven",
+            "Newest dead letters not redriven or cancelled",
             found["newest-dead"],
             ReportColumn("store_timestamp", "Stored, UTC", "moment"),
             ReportColumn("group", "Group"),

@@ -19,6 +19,7 @@ from commitlake.pipelines.monitoring.report import (
 from commitlake.pipelines.monitoring.report.parts import Advice, Section
 from commitlake.pipelines.monitoring.report.queries import ReportRows, run_queries
 from commitlake.pipelines.monitoring.report.stops import GroupStop, read_stops
+from commitlake.pipelines.reading.query.skipped import count_skipped
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import EPOCHS, REPLICAS, TABLES
 
@@ -73,7 +74,9 @@ def overview(snapshot: Snapshot, now_ms: int, pause: Callable[[], object] | None
     found |= run_queries(snapshot, queries, pause)
     if pause is not None:
         pause()
-    shown = sections(found, now_ms, list_tables(snapshot, now_ms), read_stops(snapshot, now_ms))
+    shown = sections(
+        found, now_ms, list_tables(snapshot, now_ms), read_stops(snapshot, now_ms), count_skipped(snapshot)
+    )
     return Overview(snapshot.store.uri, now_ms, shown)
 
 
@@ -82,13 +85,14 @@ def sections(
     now_ms: int,
     tables: Sequence[LakeTable] = (),
     stops: Mapping[str, GroupStop] | None = None,
+    skipped: Sequence[tuple[str, str, int]] = (),
 ) -> list[Section]:
     """Build the sections from the query results, in display order."""
     ordered = [
         log.glance(found, now_ms),
         log.growth(found),
         readers.topics(found, now_ms),
-        readers.groups(found, now_ms, stops or {}),
+        readers.groups(found, now_ms, stops or {}, skipped),
         waiting.delays(found, now_ms),
         failures.failures(found, now_ms),
         waiting.transactions(found, now_ms),

@@ -113,7 +113,12 @@ def topics(found: Mapping[str, ReportRows], now_ms: int) -> Section:
     )
 
 
-def groups(found: Mapping[str, ReportRows], now_ms: int, stops: Mapping[str, GroupStop]) -> Section:
+def groups(
+    found: Mapping[str, ReportRows],
+    now_ms: int,
+    stops: Mapping[str, GroupStop],
+    skipped: Sequence[tuple[str, str, int]],
+) -> Section:
     result = found["lag"]
     own = [row for row in result.rows if not _is_system_reader(row)]
     behind = [{**row, "reader": f"{row['group']} · {row['topic']}"} for row in own if row["lag"]]
@@ -145,6 +150,8 @@ def groups(found: Mapping[str, ReportRows], now_ms: int, stops: Mapping[str, Gro
     tables = with_rows_folded(shown, "System groups and idle retry topics", _is_system_reader)
     if stops:
         tables.insert(0, _stops_table(stops))
+    if skipped:
+        tables.append(_skipped_table(skipped))
     charts = (chart,) if behind else ()
     warnings = _late_groups(behind, now_ms, stops)
     return Section("groups", "Groups", lead, [result.query], (), charts, tables, warnings)
@@ -157,6 +164,16 @@ def _stops_table(stops: Mapping[str, GroupStop]) -> ReportTable:
     ]
     columns = (ReportColumn("group", "Group"), ReportColumn("advice", "How to continue", "advice"))
     return ReportTable("Paused and held groups", columns, rows, None)
+
+
+def _skipped_table(skipped: Sequence[tuple[str, str, int]]) -> ReportTable:
+    rows = [{"group": group, "reason": reason, "messages": messages} for group, reason, messages in skipped]
+    columns = (
+        ReportColumn("group", "Group"),
+        ReportColumn("reason", "Reason"),
+        ReportColumn("messages", "Messages", "count"),
+    )
+    return ReportTable("Passed without a call", columns, rows, None)
 
 
 def _late_groups(

@@ -5,6 +5,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.reading.query.holds import GroupState, stopped_groups
+from commitlake.pipelines.reading.query.skipped import count_skipped
 from commitlake.pipelines.storage.encodings.retry_positions import IS_CLIENT_SQL
 from commitlake.pipelines.storage.encodings.waits import ATTEMPTS_SQL
 from commitlake.pipelines.storage.metadata.groups import read_groups
@@ -45,7 +46,8 @@ def consumer_status(snapshot: Snapshot, group: str, now_ms: int | None = None) -
     offset), `tries` and `due_time` describe the message that blocks a queue, and are otherwise null. `holder`
     names the consumer whose lease on the queue is valid at `now_ms`, by default now. The group's `state` is `active`,
     `paused` or `held`, and `held_until` is the end of its hold. For a queue without an offset, `next_offset` is where the
-    group would start it, and `generation` and `committed_time` are null.
+    group would start it, and `generation` and `committed_time` are null. `skipped` counts by reason the messages that the
+    whole group has passed without a call.
     """
     queue = ["topic", "queue_id"]
     # Read before the log, so that a running group's offsets are not beyond the queues' ends.
@@ -76,6 +78,7 @@ def consumer_status(snapshot: Snapshot, group: str, now_ms: int | None = None) -
     leased = queue_holders(snapshot, group, now_ms)
     state = stopped_groups(snapshot, now_ms).get(group, GroupState())
     holders = frame_of(snapshot.store.spark, [(*key, name) for key, name in leased.items()], _HOLDERS)
+    skipped = [F.lit(value) for name, *entry in count_skipped(snapshot) if name == group for value in entry]
     lag = F.expr(LAG_SQL) + F.coalesce("unread_surveyed", F.lit(0))
     return (
         offsets.where(IS_CLIENT_SQL)
@@ -110,6 +113,7 @@ def consumer_status(snapshot: Snapshot, group: str, now_ms: int | None = None) -
             "holder",
             F.lit(state.name).alias("state"),
             F.expr(timestamp_sql("held_until_ms")).alias("held_until"),
+            F.create_map(*skipped).cast("map<string, long>").alias("skipped"),
         )
         .orderBy("client_id", *queue)
     )

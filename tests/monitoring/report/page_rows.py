@@ -68,7 +68,8 @@ FULL: dict[str, list[dict[str, Any]]] = {
         )
     ],
     "dead": [
-        {"group": NASTY, "original_topic": NASTY, "dead_letters": 4, "redriven": 1, "most_failures": 16, "last_ms": NOW}
+        {"group": NASTY, "original_topic": NASTY, "dead_letters": 6, "redriven": 1, "cancelled": 2, "most_failures": 16,
+         "last_ms": NOW}
     ],
     "retries": [
         {"group": NASTY, "original_topic": None, "retries": 9, "messages": 5, "most_failures": 3, "last_ms": NOW}
