@@ -7,9 +7,6 @@ import pytest
 from commitlake.pipelines.maintenance.retention.losses import group_losses
 from commitlake.pipelines.messaging.retry import redrive, redrive_operation
 from commitlake.pipelines.storage.log import backlog
-from commitlake.pipelines.storage.store.commit import commit
-from commitlake.pipelines.storage.store.plan import Plan
-from commitlake.schemas import FAILURES
 from tests.harness import START_MS, raw
 from tests.messaging.consume.listeners import Listeners
 from tests.storage.log.test_cancelled import cancel_records
@@ -157,6 +154,23 @@ def test_cancelled_messages_are_left_alone_and_shown_as_cancelled(harness):
     assert (appended(store), appended(store, "deliver")[2:]) == ([("%RETRY%h", "in g")], [])
 
 
+def test_retry_that_was_called_before_its_cancellation_is_not_cancelled(harness, listeners):
+    store = harness()
+    store.put(START_MS, *({"topic": "T", "queue_id": 0, "body": key, "unique_key": key} for key in "14"))
+    consume(store, listeners, "by_number")
+    called, waiting = store.rows()[:2]
+    assert counts(store, "unique_key = '1'") == {"hurried": 1}
+    assert consume(store, listeners, "by_number") == [("1", 1)]
+    assert counts(store, ORIGINALS) == {"hurried": 1, "skipped": 1}
+    cancel_records(store.store, START_MS, (called.physical_offset, None), (waiting.physical_offset, None))
+    assert sorted(store.store.retries.select("unique_key", "cancelled").collect()) == [
+        ("1", False),
+        ("4", True),
+    ]
+    states = store.store.message_states.select("unique_key", "state").collect()
+    assert sorted(states) == [("1", "consumed"), ("4", "cancelled")]
+
+
 def test_staged_retries_are_delivered_once_and_within_the_limit(harness, monkeypatch):
     store, stage_copies = harness(), backlog.stage_copies
     parked = store.append(*(backoff(row, "g") for row in originals(store, "a", "b", "c", "d")))
@@ -187,10 +201,8 @@ def test_group_without_retry_queues_receives_its_dropped_message(harness, listen
 
 def test_dropped_broadcast_is_not_sent_to_a_retry_queue(harness, listeners):
     store = harness()
-    store.fill(START_MS, {"topic": "T", "queue_id": 0})
-    consume(store, listeners, "accept", "--model", "broadcasting", "--client-id", "c")
-    failure = ("g", 0, 1, START_MS, "down", 0, "group:g#0", "dropped")
-    commit(store.store, lambda at: Plan((at.append(FAILURES, [failure]),)))
+    store.fill(START_MS, {"topic": "T", "queue_id": 0, "body": "later"})
+    consume(store, listeners, "by_body", "--model", "broadcasting", "--client-id", "c")
     run = store.job("redrive", START_MS, "--where", ORIGINALS)
     assert (run.result["skipped"], "g broadcasts" in run.stderr, appended(store)) == (1, True, [])
 
