@@ -209,7 +209,7 @@ def test_due_times_follow_each_zone_and_none_is_guessed(queue):
 
 
 @pytest.mark.slow
-def test_changed_due_time_is_refused_until_the_invoice_is_cancelled(queue):
+def test_changed_due_time_needs_a_cancellation_in_the_same_input(queue):
     ((key, cents, issued, due, zone),) = original = invoices_of([0])
     later = due + timedelta(days=9)
     postponed = [(key, cents, issued, later, zone)]
@@ -220,7 +220,16 @@ def test_changed_due_time_is_refused_until_the_invoice_is_cancelled(queue):
 
     cancellation = queue.spark.createDataFrame([(key,)], "cancel_unique_key STRING")
     assert queue.put_messages(cancellation, topic="invoices", now_ms=NIGHT_MS).cancelled == 1
-    assert [schedule(queue, postponed).appended for _ in range(2)] == [1, 0]
+    assert schedule(queue, [(key, cents + 1, issued, due, zone)]).cancelled == 1
+
+    body = f'{{"id":"{key}","cents":{cents}}}'
+    replacement = queue.spark.createDataFrame(
+        [(key, str(issued), body, nine_oclock_ms(later, zone))],
+        ["unique_key", "tags", "body", "deliver_at_ms"],
+    )
+    both = cancellation.unionByName(replacement, allowMissingColumns=True)
+    assert queue.put_messages(both, topic="invoices", now_ms=NIGHT_MS).appended == 1
+    assert schedule(queue, postponed).duplicates == 1
     assert [row.due_ms for row in queue.message_states.where("state = 'scheduled'").collect()] == [
         nine_oclock_ms(later, zone)
     ]

@@ -27,6 +27,8 @@ class Bitmap:
 
     >>> (Bitmap.of([63, 700]) | Bitmap.of([0])).has([0, 1, 63, 64, 700, 9_000]).tolist()
     [True, False, True, False, True, False]
+    >>> len(Bitmap.of([0, 63, 63, 700]))
+    3
     """
 
     blocks: np.ndarray = field(default_factory=_no_longs)
@@ -55,6 +57,9 @@ class Bitmap:
 
     def __bool__(self) -> bool:
         return len(self.blocks) > 0
+
+    def __len__(self) -> int:
+        return int(np.bitwise_count(self.words.view(np.uint64)).sum())
 
     def __or__(self, other: Bitmap) -> Bitmap:
         return self._merged(np.r_[self.blocks, other.blocks], np.r_[self.words, other.words])

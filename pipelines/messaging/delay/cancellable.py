@@ -1,4 +1,4 @@
-"""Find the scheduled messages that cancellations refer to.
+"""Find the timed messages that cancellations refer to.
 
 A cancellation names its message as `TOPIC+UNIQUE_KEY`, and takes effect only in that message's timer slot
 (docs/rocketmq/delay-retry-transaction.md 2.4).
@@ -8,7 +8,7 @@ import pyarrow as pa
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.messaging.delay.deliver import DELIVER, WAITING_KINDS
+from commitlake.pipelines.messaging.delay.deliver import DELIVER
 from commitlake.pipelines.messaging.delay.settled import (
     Extent,
     delivery_columns,
@@ -25,7 +25,7 @@ from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, CUTS
 
-TARGET_COLUMNS = ["name", "kind", "due_ms", "source_offset"]
+TARGET_COLUMNS = ["name", "due_ms", "source_offset"]
 _SEARCH = ("search for cancellations",)
 
 
@@ -35,7 +35,7 @@ def message_name(topic: str, unique_key: str) -> Column:
 
 
 def pending_named(snapshot: Snapshot, names: DataFrame) -> pa.Table:
-    """Collect the undelivered, uncancelled messages whose name is in the column `name`. Returns TARGET_COLUMNS."""
+    """Collect the undelivered, uncancelled timers whose name is in the column `name`. Returns TARGET_COLUMNS."""
     found = _named(snapshot, names).toArrow()
     if not found.num_rows:
         return found.select(TARGET_COLUMNS)
@@ -56,7 +56,7 @@ def join_pending(snapshot: Snapshot, names: DataFrame, scratch: Scratch) -> Data
 def _named(snapshot: Snapshot, names: DataFrame) -> DataFrame:
     # `parked` can still list expired messages, whose delivery is no longer in the log.
     is_retained = F.col("physical_offset") >= read_log_offsets(snapshot).min_offset
-    is_message = F.col("kind").isin(*WAITING_KINDS) & F.col("cancels").isNull()
+    is_message = (F.col("kind") == "timer") & F.col("cancels").isNull()
     scheduled = parked_rows(snapshot, is_retained & is_message).select(
         *delivery_columns(), message_name("real_topic", "unique_key").alias("name")
     )

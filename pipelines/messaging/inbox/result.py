@@ -18,6 +18,7 @@ class InboxResult(OperationResult):
         created_topics: The topics that the messages created. The result line does not have them.
         drained_to_ms: With `has_more`, when the last file that was taken had been sent. It is not in the result line either.
         duplicates: Messages that their unique topic already had. None if no message was for such a topic.
+        cancelled: As in the result of `put_messages`.
     """
 
     appended: int = field(default=0, metadata=SUMMED)
@@ -28,3 +29,4 @@ class InboxResult(OperationResult):
     created_topics: tuple[str, ...] = field(default=(), compare=False, metadata=SUMMED | PYTHON_ONLY)
     drained_to_ms: int | None = field(default=None, compare=False, metadata=PYTHON_ONLY)
     duplicates: int | None = field(default=None, metadata=OMIT_IF_NONE | SUMMED)
+    cancelled: int | None = field(default=None, metadata=OMIT_IF_NONE | SUMMED)

@@ -67,6 +67,7 @@ def append_batch(context: JobContext, inbox: Path, batch_id: str, lines: Sequenc
         rejected=counts.rejected,
         created_topics=counts.created_topics,
         duplicates=counts.duplicates,
+        cancelled=counts.cancelled,
     )
     has_append = counts.appended or counts.already
     return InboxAppend(result, end, None if has_append else counts.holder_offset)

@@ -67,6 +67,7 @@ class MessageInput:
         is_kafka: Whether the rows are Kafka records.
         lacks_raw_requests: Whether the driver has seen every `properties_raw`, and none asks for its message to wait.
         split_limit_bytes: One of `split_limits`.
+        has_withdrawals: Whether the put marks some rows with `is_withdrawn`, in order to store them as cancelled.
     """
 
     path: str
@@ -81,6 +82,7 @@ class MessageInput:
     is_kafka: bool = False
     lacks_raw_requests: bool = False
     split_limit_bytes: int = MAX_SPLIT_BYTES
+    has_withdrawals: bool = False
 
     @property
     def given_format(self) -> str:

@@ -8,6 +8,7 @@ import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.runtime.bitmap import Bitmap
 from commitlake.pipelines.engine.runtime.query_size import SMALL_INPUT_BYTES
 from commitlake.pipelines.engine.runtime.row_functions import RowFunction, are_few, with_values
 from commitlake.pipelines.engine.spark_internals.arrow import MAX_BYTES_PER_BATCH, NO_LIMIT
@@ -18,7 +19,8 @@ from commitlake.pipelines.messaging.produce.accept import accepted, without_cloc
 from commitlake.pipelines.messaging.produce.divert import may_divert
 from commitlake.pipelines.messaging.produce.unique_columns import Uniqueness, with_uniqueness
 from commitlake.pipelines.messaging.produce.violations import AcceptRules
-from commitlake.pipelines.storage.log.count import CARRIED
+from commitlake.pipelines.storage.log.count import CARRIED, CountedSplit
+from commitlake.pipelines.storage.log.offset_columns import input_row
 
 # These columns are nearly unique, so Parquet would build a dictionary per file only to discard it.
 UNIQUE_COLUMNS = ("physical_offset", "properties", "body", "body_crc")
@@ -44,6 +46,7 @@ class AcceptedInput:
     Attributes:
         whole_files: Whether to read each file as one split. A split boundary could divide a producer's message batch, and
             in an input that was rewritten to temporary files only the file boundaries are deterministic.
+        withdrawn: The rows that are stored as cancelled, as numbered by `splits`. See `withdrawals.py`.
     """
 
     spark: SparkSession
@@ -51,6 +54,8 @@ class AcceptedInput:
     rules: AcceptRules
     whole_files: bool = False
     unique: Uniqueness = field(default_factory=Uniqueness)
+    withdrawn: Bitmap = field(default_factory=Bitmap)
+    splits: tuple[CountedSplit, ...] = ()
 
     @cached_property
     def _reader(self) -> SparkSession:
@@ -84,7 +89,11 @@ class AcceptedInput:
         return self._accepted(None)
 
     def _accepted(self, files: Sequence[int] | None) -> DataFrame:
-        messages = self.source.read(self._reader, files).transform(accepted, self.source, self.rules)
+        rows = self.source.read(self._reader, files)
+        if self.withdrawn:
+            rows = rows.withColumn("number", input_row(self.splits))
+            rows = rows.withColumn("is_withdrawn", self.withdrawn.contains(F.col("number"))).drop("number")
+        messages = accepted(rows, self.source, self.rules)
         return with_uniqueness(messages, self.source, self.unique, self.rules.is_whole)
 
     @cached_property
@@ -93,7 +102,7 @@ class AcceptedInput:
         source, rules, unique = self.source, self.rules, self.unique
         if not isinstance(source.reader, ArrowReader) or not are_few(source.reader.table):
             return None
-        if unique.refused or rules.body_schemas or "batch" in source.columns:
+        if unique.refused or self.withdrawn or rules.body_schemas or "batch" in source.columns:
             return None
 
         def accept(rows: DataFrame) -> DataFrame:

@@ -3,15 +3,12 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from pyspark.sql import Row
-
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.messaging.produce.cancel_keys import cancel_keys
 from commitlake.pipelines.messaging.produce.cancel_where import cancel_matching, expect_group
-from commitlake.pipelines.messaging.produce.cancellations import cancellations_of_names
-from commitlake.pipelines.messaging.produce.put_input import append_cancellations, expect_accepts_puts
+from commitlake.pipelines.messaging.produce.put_input import expect_accepts_puts
 from commitlake.pipelines.messaging.produce.send_status import SendStatus, await_replicas
 from commitlake.pipelines.reading.query.queues import expect_topic
-from commitlake.pipelines.reading.query.states import states_of_keys
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, OperationResult
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -25,7 +22,8 @@ class CancelResult(OperationResult):
         cancelled: Messages that this run has cancelled in at least one group; 0 in a dry run.
         unmatched: Keys that cancelled no message. A warning gives the state of the first five, such as `consumed`.
         send_status: As in the result of `put_messages`.
-        unknown: With keys: the unmatched ones for which the topic has no message. The command then exits with status 1.
+        unknown: With keys: the unmatched ones for which the topic has no message, unless it is unique and so holds
+            them. The command then exits with status 1.
         matched: With `where`: the messages that it matched, including finished and already cancelled ones.
         too_late: With `where`: the matched messages that a group has already consumed, or whose state is `unknown`.
     """
@@ -58,7 +56,8 @@ def cancel(
 
     Args:
         topic: The topic to which the messages were sent. Optional with `where`.
-        unique_keys: One or more values of `unique_key`, as `send` returns it. They are cancelled in every group.
+        unique_keys: One or more values of `unique_key`, as `send` returns it. They are cancelled in every group. A unique
+            topic also holds each key for its window, so that a later put stores its row as cancelled.
         where: Instead of keys, a SQL predicate over the view `message_states`, such as `properties['tenant'] = 'acme'`.
             It needs `group` or `all_groups`, and is not stored.
         group: Cancel the matches of `where` only in this consumer group.
@@ -70,6 +69,8 @@ def cancel(
     Raises:
         BadInput: If the topic or group does not exist, the predicate is invalid or not deterministic, or the store does
             not accept puts.
+        StoreError: If a message with one of the keys may still be in an inbox, and the topic is not unique. Use
+            `Producer.cancel` for such a message.
     """
     if where is None:
         return _cancel_keys(context, *_validate_keys(topic, unique_keys, group, dry_run))
@@ -129,31 +130,7 @@ def _await_replicas(context: JobContext, end: int | None) -> str:
 
 
 def _cancel_keys(context: JobContext, topic: str, keys: Sequence[str]) -> CancelResult:
-    snapshot = _checked_snapshot(context, topic)
-    cancellations = cancellations_of_names(snapshot, [f"{topic}+{key}" for key in keys])
-    status = _await_replicas(context, append_cancellations(context, cancellations))
-
-    def explain(names: list[str]) -> str:
-        return _describe_states(context.store.snapshot(), topic, [name.partition("+")[2] for name in names])
-
-    return CancelResult(*cancellations.report(context, explain), status)
-
-
-def _describe_states(snapshot: Snapshot, topic: str, keys: Sequence[str]) -> str:
-    """Say what has become of the newest message with each key."""
-    newest_first = states_of_keys(snapshot, topic, keys)
-    sentences = []
-    for key in keys:
-        rows = [row for row in newest_first if row.unique_key == key]
-        states = [_describe_state(row) for row in rows if row.physical_offset == rows[0].physical_offset]
-        sentences.append(
-            f"The state of {key!r} is {', '.join(states)}."
-            if states
-            else f"Topic {topic} has no message {key!r}."
-        )
-    return " ".join([*sentences, "The view message_states has the state of every message."])
-
-
-def _describe_state(row: Row) -> str:
-    in_group = "" if row["group"] is None else f" in group {row['group']}"
-    return f"{row.state}{in_group}" + (f" ({row.detail})" if row.detail else "")
+    _checked_snapshot(context, topic)
+    counts = cancel_keys(context, topic, keys)
+    status = _await_replicas(context, counts.end_offset)
+    return CancelResult(counts.cancelled, counts.unmatched, status, counts.unknown)

@@ -1,34 +1,35 @@
-"""Match requests to cancel with pending messages, and report what they achieved.
+"""Match requests to cancel with messages, and report what they achieved.
 
-A request that gives only a topic and unique key is carried out by one RocketMQ cancellation record in the timer slot of
-each matching message. Delivery, retention, views and exports therefore deal only with the records that a broker knows.
-The records are appended before the put's own rows, so a put that has stored a request has also carried it out.
+A request that gives only a topic and unique key is carried out on a pending timer by RocketMQ's cancellation record in the
+timer's slot, and on any other stored message by a cancellation of `storage/log/cancelled.py`. In a unique topic it also
+appends a hold: a request whose own unique key is the key that it cancels, so that the key index finds it. These records
+precede the put's own rows, so a put that has stored a request has also carried it out.
 
-A request spares later messages. The record for a stored message therefore has the log end offset as its bound. A message
-in the same put has no offset yet, so it is withdrawn instead: the message and its record are stored one millisecond off
-their slot, where no live message can be. The request's own row is withdrawn too.
+A request spares later messages. The record for a timer therefore has the log end offset as its bound. An earlier message
+in the same put is withdrawn instead (`withdrawals.py`).
 
 For a few requests, the driver holds about 100 bytes per request and per matching message. Many requests are staged and
-joined with `parked` on the executors, which return only a bitmap of the withdrawn rows.
+joined on the executors, which return only a bitmap of the withdrawn rows.
 """
 
 import pickle
 import uuid
 from abc import ABC, abstractmethod
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
-from pyspark.sql import DataFrame, SparkSession, Window
+from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.pandas.types import from_arrow_schema
 from pyspark.sql.types import StructType
 
 from commitlake.pipelines.engine.runtime.bitmap import Bitmap
-from commitlake.pipelines.engine.spark_internals.catalyst import number_at, search
+from commitlake.pipelines.engine.runtime.row_functions import RowFunction, with_values
+from commitlake.pipelines.engine.spark_internals.catalyst import search
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.delay.cancellable import (
     delivered_since,
@@ -41,7 +42,6 @@ from commitlake.pipelines.messaging.produce.cancel_matches import (
     SLOTS,
     TARGETS,
     CancelOutcome,
-    RequestSample,
     in_task,
     match,
     pickled_outcome,
@@ -50,99 +50,107 @@ from commitlake.pipelines.messaging.produce.cancel_matches import (
 )
 from commitlake.pipelines.messaging.produce.counted_input import CountedInput
 from commitlake.pipelines.messaging.produce.divert import cancelled_name, cancels_by_key
+from commitlake.pipelines.messaging.produce.named_states import named_states
 from commitlake.pipelines.messaging.produce.notices import Notice, rows_with
+from commitlake.pipelines.messaging.unique.keys import topic_and_key
+from commitlake.pipelines.storage.log.cancelled import cancel_messages
+from commitlake.pipelines.storage.metadata.topics import read_topics
+from commitlake.pipelines.storage.metadata.unique_windows import unique_windows
 from commitlake.pipelines.storage.rocketmq.cancel_bounds import BOUND_PREFIX
-from commitlake.pipelines.storage.rocketmq.limits import RECALLED_DUE_MS
-from commitlake.pipelines.storage.rocketmq.names import SCHEDULE_TOPIC
+from commitlake.pipelines.storage.rocketmq.limits import LONGEST, RECALLED_DUE_MS
+from commitlake.pipelines.storage.rocketmq.names import TIMER_TOPIC
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.scratch import Scratch
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.pipelines.storage.views.states import State
 
 # Up to this many requests of an input are matched on the driver, which needs fewer Spark jobs and no files.
 FEW_REQUESTS = 20_000
 # About this many requests and messages are in the memory of one task.
 TASK_ROWS = 100_000
 
-_RECORD_ORDER = ("request_min", "due_ms", "is_stored")
-
-
-@dataclass(frozen=True)
-class CancellationRecords:
-    """The input rows of a put that carries out requests by key, and the numbers of those for withdrawn messages."""
-
-    rows: DataFrame
-    withdrawn: Bitmap
-
 
 @dataclass(frozen=True)
 class Cancellations(ABC):
-    """Requests to cancel, and the messages with their names that were pending in `snapshot` or are in the same put."""
+    """Requests to cancel, and the messages with their names: those in the same put, and the timers of `snapshot`."""
 
     snapshot: Snapshot
+    scratch: Scratch
 
-    def records(self) -> CancellationRecords | None:
-        """Return the records that carry out the requests without a time; None if none is needed."""
+    def records(self) -> pa.Table | DataFrame | None:
+        """Return the input rows of a put that cancels the stored timers and holds the keys; None if none is needed."""
         if (slots := self._slots()) is None:
             return None
-        bound, put_id = read_log_offsets(self.snapshot).next_offset, uuid.uuid4().hex[:16]
-        # Erasure treats records that share a unique key as one message.
-        key = F.concat(F.lit(f"{BOUND_PREFIX}{bound}-{put_id}"), F.col("number").cast("string"))
-        topic = F.substring_index("name", "+", 1)
-        rows = slots.rows.select(
-            topic.alias("topic"),
-            F.substr("name", F.length(topic) + 2).alias("cancel_unique_key"),
-            F.col("due_ms").alias("deliver_at_ms"),
-            F.when(F.col("is_stored"), key).alias("unique_key"),
+        prefix = f"{BOUND_PREFIX}{read_log_offsets(self.snapshot).next_offset}-{uuid.uuid4().hex[:16]}"
+        if isinstance(slots, DataFrame):
+            return _record_rows(slots.withColumn("prefix", F.lit(prefix)))
+        return RowFunction.of(_record_rows).evaluate(
+            self.snapshot.store.spark, with_values(slots, prefix=prefix)
         )
-        return CancellationRecords(rows, slots.withdrawn)
 
-    def report(
-        self, context: JobContext, explain: Callable[[list[str]], str] | None = None
-    ) -> tuple[int, int]:
-        """Warn about requests without effect. Call it once the cancellations are in the log.
+    def cancel_others(self, context: JobContext, start_offset: int) -> tuple[Cancellations, int | None]:
+        """Cancel the messages before an offset that `records` has not, in every group. Call it once those are appended.
 
-        Returns the number of cancelled messages and the number of requests that cancelled none.
-
-        Args:
-            explain: Says what has become of the messages with some names, which were no longer pending.
+        Returns the cancellations with these messages as further targets, and the result of `cancel_messages`.
         """
+        if (names := self._names_by_key()) is None:
+            return self, None
+        states = named_states(self.scratch, names, start_offset, read_log_offsets(self.snapshot).next_offset)
+        is_open = F.col("is_open")
+        # Retention would delete a settled message of a unique topic, and so free its key.
+        is_unique = topic_and_key(F.col("name"))[0].isin(*unique_windows(read_topics(self.snapshot)))
+        settled = F.when(~is_unique | (F.col("state") != State.SCHEDULED.value), F.col("parked_offset"))
+        records = states.where(is_open).select(F.inline("records"), settled.alias("settled"))
+        targets = records.selectExpr(
+            "source_offset",
+            "origin_offset",
+            "string(NULL) AS `group`",
+            "source_offset <=> settled AS is_parked",
+        )
+        described = F.concat_ws(
+            " ", "state", F.concat(F.lit("in group "), "group"), F.concat(F.lit("("), "detail", F.lit(")"))
+        )
+        found = states.select(
+            "name",
+            F.lit(None).cast("long").alias("due_ms"),
+            F.col("physical_offset").alias("source_offset"),
+            F.lit(-1).alias("row"),
+            F.when(~is_open, described).alias("state"),
+        )
+        return self._with_stored(found), cancel_messages(context, targets)
+
+    def report(self, context: JobContext) -> CancelOutcome:
+        """Warn about requests without effect, and return the outcome. Call it once the cancellations are in the log."""
         outcome = self._outcome(context.store)
-        others = outcome.unexplained
-        if outcome.for_levels.count:
+        if outcome.missed:
+            sentences = " ".join(sentence for _, sentence in outcome.first_missed)
             context.warn(
-                "Messages that wait by delay level cannot be cancelled and will be delivered: "
-                f"{_describe(outcome.for_levels)}. Only those with delay_ms or deliver_at_ms can."
+                f"{plural(outcome.missed, 'cancellation')} matched no pending message. {sentences} The view "
+                "message_states has the state of every message."
             )
-        if others.count and explain is not None:
-            context.warn(
-                f"{plural(others.count, 'cancellation')} matched no pending message. {explain(others.names)}"
-            )
-        elif others.count:
-            context.warn(
-                f"{plural(others.count, 'cancellation')} matched no pending message: {_describe(others)}. It is "
-                "unknown, delivered or already cancelled"
-                + (
-                    ", or due at another time; give only topic and cancel_unique_key to match any time."
-                    if outcome.has_unexplained_time
-                    else "."
-                )
-                + " The view message_states shows what has become of each message."
-            )
-        return outcome.cancelled, outcome.missed
+        return outcome
 
     @abstractmethod
     def withdrawn_rows(self) -> Bitmap:
-        """Return the input rows that are requests by key, or messages that such a request cancels."""
+        """Return the messages of the input that a request by key cancels."""
 
     @abstractmethod
-    def _slots(self) -> CancellationRecords | None:
-        """Like `records`, but the rows are SLOTS in _RECORD_ORDER, with their `number` in that order."""
+    def _slots(self) -> pa.Table | DataFrame | None:
+        """Return the rows of `slots_of`, or None if there is none."""
+
+    @abstractmethod
+    def _names_by_key(self) -> pa.Table | DataFrame | None:
+        """Return the requests that name no time, or None if there is none."""
+
+    @abstractmethod
+    def _with_stored(self, targets: DataFrame) -> Cancellations:
+        """Add TARGETS."""
 
     @abstractmethod
     def _outcome(self, store: StoreTables) -> CancelOutcome:
-        """A timer that was delivered after `snapshot` has won the race, and does not count as cancelled."""
+        """A timer that was delivered after `snapshot` has won the race against the record in its slot."""
 
 
 @dataclass(frozen=True)
@@ -153,23 +161,21 @@ class _FewCancellations(Cancellations):
     def withdrawn_rows(self) -> Bitmap:
         return Bitmap.of(withdrawn_of(self.requests, self.targets)["row"])
 
-    def _slots(self) -> CancellationRecords | None:
-        if not (slots := slots_of(self.requests, self.targets)):
-            return None
-        slots = slots.sort_by([(name, "ascending") for name in _RECORD_ORDER])
-        slots = slots.append_column("number", [np.arange(len(slots))]).combine_chunks()
-        withdrawn = Bitmap.of(slots.filter(~pc.field("is_stored"))["number"])
-        return CancellationRecords(self.snapshot.store.spark.createDataFrame(slots).coalesce(1), withdrawn)
+    def _slots(self) -> pa.Table | None:
+        return slots_of(self.requests, self.targets) or None
+
+    def _names_by_key(self) -> pa.Table | None:
+        return self.requests.filter(pc.field("by_key") & pc.field("slot").is_null()) or None
+
+    def _with_stored(self, targets: DataFrame) -> Cancellations:
+        return replace(self, targets=pa.concat_tables([self.targets, targets.toArrow().cast(TARGETS)]))
 
     def _outcome(self, store: StoreTables) -> CancelOutcome:
-        targets = self.targets
-        if len(stored := match(self.requests, targets)["source_offset"].drop_null()):
-            wanted = store.spark.createDataFrame(pa.table({"source_offset": stored}).combine_chunks())
-            delivered = (
-                delivered_since(store, self.snapshot).join(wanted, "source_offset", "left_semi").toArrow()
-            )
-            is_delivered = pc.is_in(targets["source_offset"], delivered["source_offset"].combine_chunks())
-            targets = targets.filter(pc.invert(is_delivered))
+        targets, is_timer = self.targets, pc.field("due_ms").is_valid()
+        if len(stored := match(self.requests, targets).filter(is_timer)["source_offset"].drop_null()):
+            is_wanted = search(np.sort(stored.to_numpy()), F.col("source_offset")) >= 0
+            delivered = delivered_since(store, self.snapshot).where(is_wanted).toArrow()["source_offset"]
+            targets = targets.filter(~(is_timer & pc.field("source_offset").isin(delivered.combine_chunks())))
         return CancelOutcome.of(self.requests, targets)
 
 
@@ -178,31 +184,29 @@ class _ManyCancellations(Cancellations):
     requests: DataFrame
     targets: DataFrame
     tasks: int
-    scratch: Scratch
 
     def withdrawn_rows(self) -> Bitmap:
-        return Bitmap.collected(self._in_tasks(withdrawn_of, self.targets, "row long"), F.col("row"))
-
-    def _slots(self) -> CancellationRecords | None:
-        slots = self.scratch.kept(self._in_tasks(slots_of, self.targets, from_arrow_schema(SLOTS)))
-        # Each range of requests is numbered by one task, and becomes one file of the records' put.
-        ranged = slots.withColumn("range", F.floor(F.col("request_min") / TASK_ROWS))
-        if not (counts := ranged.groupBy("range").count().toArrow().sort_by("range")):
-            return None
-        ranges, sizes = counts["range"].to_numpy(), counts["count"].to_numpy()
-        file = search(ranges, F.col("range"))
-        in_file = F.row_number().over(Window.partitionBy("range").orderBy(*_RECORD_ORDER)) - 1
-        numbered = ranged.withColumn("number", number_at(np.cumsum(sizes) - sizes, file) + in_file)
-        has_own = not slots.where("NOT is_stored").isEmpty()
-        withdrawn = (
-            Bitmap.collected(numbered.where("NOT is_stored"), F.col("number")) if has_own else Bitmap()
+        own = self.targets.where("row >= 0")
+        return (
+            Bitmap()
+            if own.isEmpty()
+            else Bitmap.collected(self._in_tasks(withdrawn_of, own, "row long"), F.col("row"))
         )
-        ordered = numbered.repartitionById(len(ranges), file).sortWithinPartitions("number")
-        return CancellationRecords(ordered, withdrawn)
+
+    def _slots(self) -> DataFrame | None:
+        slots = self.scratch.kept(self._in_tasks(slots_of, self.targets, from_arrow_schema(SLOTS)))
+        return None if slots.isEmpty() else slots
+
+    def _names_by_key(self) -> DataFrame | None:
+        requests = self.requests.where("by_key AND slot IS NULL")
+        return None if requests.isEmpty() else requests
+
+    def _with_stored(self, targets: DataFrame) -> Cancellations:
+        return replace(self, targets=self.targets.unionByName(targets))
 
     def _outcome(self, store: StoreTables) -> CancelOutcome:
         delivered = delivered_since(store, self.snapshot).toDF("delivered")
-        is_delivered = (F.col("source_offset") == F.col("delivered")) & (F.col("kind") == "timer")
+        is_delivered = (F.col("source_offset") == F.col("delivered")) & F.col("due_ms").isNotNull()
         targets = self.targets.join(delivered, is_delivered, "left_anti")
         parts = self._in_tasks(pickled_outcome, targets, "outcome binary").collect()
         return sum((pickle.loads(part.outcome) for part in parts), CancelOutcome())  # trusted: from our tasks
@@ -214,61 +218,82 @@ class _ManyCancellations(Cancellations):
         return rows.repartition(self.tasks, "name").mapInArrow(partial(in_task, function), schema)
 
 
-def cancellations_of_names(snapshot: Snapshot, names: list[str]) -> Cancellations:
-    """Look up the pending messages with these `TOPIC+UNIQUE_KEY` names."""
-    columns = [names, [None] * len(names), [True] * len(names), range(len(names))]
-    requests = pa.table(dict(zip(REQUESTS.names, columns, strict=True)), REQUESTS)
-    return _FewCancellations(snapshot, requests, _stored_targets(snapshot, requests))
+def _record_rows(slots: DataFrame) -> DataFrame:
+    """Turn SLOTS, with the `prefix` of the records' unique keys, into the rows of a put."""
+    topic, key = topic_and_key(F.col("name"))
+    is_hold = F.col("due_ms").isNull()
+    # Erasure treats records that share a unique key as one message.
+    own_key = F.concat_ws("-", "prefix", F.col("request_min").cast("string"), F.col("due_ms").cast("string"))
+    return slots.select(
+        topic.alias("topic"),
+        key.alias("cancel_unique_key"),
+        F.lit("").alias("body"),
+        F.col("due_ms").alias("deliver_at_ms"),
+        # A hold has its key twice. If that might not fit a record, it holds nothing.
+        F.when(is_hold & (F.octet_length(key) < LONGEST // 4), key).otherwise(own_key).alias("unique_key"),
+        F.col("held_ms_max").alias("born_timestamp"),
+    )
+
+
+def cancellations_of_keys(
+    snapshot: Snapshot, topic: str, keys: Sequence[str], now_ms: int, scratch: Scratch
+) -> Cancellations:
+    """Look up the pending timers of a topic that have these unique keys."""
+    held_ms = now_ms if topic in unique_windows(read_topics(snapshot)) else None
+    rows = [
+        {"name": f"{topic}+{key}", "by_key": True, "request": number, "held_ms": held_ms}
+        for number, key in enumerate(keys)
+    ]
+    requests = pa.Table.from_pylist(rows, REQUESTS)
+    return _FewCancellations(snapshot, scratch, requests, _stored_timers(snapshot, requests))
 
 
 def cancellations_of_input(
     snapshot: Snapshot, counted: CountedInput, scratch: Scratch, *, is_resumed: bool
 ) -> Cancellations:
-    """Read the requests of a put's input, and look up their messages in that input and in the store.
+    """Read the requests of a put's input, and look up their messages in that input and their timers in the store.
 
     Args:
         is_resumed: Whether some rows are already appended. Messages of other puts were then dealt with before.
     """
-    source, rows = counted.source, counted.numbered_rows()
-    name, by_key = cancelled_name(source), cancels_by_key(source)
+    source, rows, are_sends = counted.source, counted.numbered_rows(), counted.given.unique.are_sends
+    name, by_key, now_ms = cancelled_name(source), cancels_by_key(source), F.col("now_ms")
     recalled_ms = F.col("properties")[RECALLED_DUE_MS] if "properties" in source.columns else F.lit(None)
     slot = F.when(by_key, recalled_ms.try_cast("long")).otherwise(F.col("due_at_ms"))
-    requested = rows.where(name.isNotNull()).select(name, slot, by_key, "row").toDF(*REQUESTS.names)
-    own = rows.where(name.isNull() & F.col("parked_topic").isNotNull() & ~F.col("is_half")).select(
+    sent_ms = (
+        F.least("born_timestamp", now_ms) if are_sends and "born_timestamp" in source.columns else now_ms
+    )
+    holds = by_key & slot.isNull() & F.col("topic").isin(*unique_windows(read_topics(snapshot)))
+    requested = rows.where(name.isNotNull()).select(name, slot, by_key, "row", F.when(holds, sent_ms))
+    requested = requested.toDF(*REQUESTS.names)
+    own = rows.where(name.isNull()).select(
         message_name("topic", "transaction_key").alias("name"),
-        F.when(F.col("parked_topic") == SCHEDULE_TOPIC, "schedule").otherwise("timer").alias("kind"),
-        F.col("due_at_ms").alias("due_ms"),
+        F.when(F.col("parked_topic") == TIMER_TOPIC, F.col("due_at_ms")).alias("due_ms"),
         F.lit(None).cast("long").alias("source_offset"),
         "row",
+        F.lit(None).cast("string").alias("state"),
     )
     count = rows_with(Notice.CANCELS, counted.splits)
-    if count > FEW_REQUESTS and not counted.given.unique.are_sends:  # an inbox bounds its own batches
+    if count > FEW_REQUESTS and not are_sends:  # an inbox bounds its own batches
         staged = scratch.kept(requested)
         named = own.join(staged.select("name"), "name", "left_semi")
         if not is_resumed:
-            named = named.unionByName(join_pending(snapshot, staged, scratch).withColumn("row", F.lit(-1)))
+            timers = join_pending(snapshot, staged, scratch).withColumn("row", F.lit(-1))
+            named = named.unionByName(timers, allowMissingColumns=True)
         named = scratch.kept(named)
-        return _ManyCancellations(snapshot, staged, named, -(-(count + named.count()) // TASK_ROWS), scratch)
+        return _ManyCancellations(snapshot, scratch, staged, named, -(-(count + named.count()) // TASK_ROWS))
     requests = requested.toArrow().cast(REQUESTS)
-    names = F.broadcast(_names(rows.sparkSession, requests))
-    targets = own.join(names, "name", "left_semi").toArrow().cast(TARGETS)
-    if not is_resumed:
-        targets = pa.concat_tables([_stored_targets(snapshot, requests), targets])
-    return _FewCancellations(snapshot, requests, targets)
+    targets = [TARGETS.empty_table() if is_resumed else _stored_timers(snapshot, requests)]
+    if counted.good_rows > count:
+        names = F.broadcast(_names(rows.sparkSession, requests))
+        targets.append(own.join(names, "name", "left_semi").toArrow().cast(TARGETS))
+    return _FewCancellations(snapshot, scratch, requests, pa.concat_tables(targets))
 
 
-def _stored_targets(snapshot: Snapshot, requests: pa.Table) -> pa.Table:
+def _stored_timers(snapshot: Snapshot, requests: pa.Table) -> pa.Table:
     pending = pending_named(snapshot, _names(snapshot.store.spark, requests))
-    return pending.append_column("row", pa.repeat(-1, pending.num_rows)).cast(TARGETS)
+    return with_values(pending, row=-1, state=pa.nulls(pending.num_rows)).cast(TARGETS)
 
 
 def _names(spark: SparkSession, requests: pa.Table) -> DataFrame:
     return spark.createDataFrame(pa.table({"name": requests["name"].unique()}))
-
-
-def _describe(requests: RequestSample) -> str:
-    names = [name.partition("+") for name in requests.names]
-    more = f" and {requests.count - len(names):,} more" if requests.count > len(names) else ""
-    return (
-        ", ".join(f"{key!r} in topic {topic}" if plus else repr(topic) for topic, plus, key in names) + more
-    )

@@ -65,7 +65,11 @@ PARKING_PROPERTIES = ("DELAY", LEVEL_LIST, "TIMER_OUT_MS", "REAL_TOPIC", "REAL_Q
 def may_divert(source: MessageInput) -> bool:
     """Return whether the input has a column that can make a message delayed, timed or transactional."""
     has_raw_requests = "properties_raw" in source.columns and not source.lacks_raw_requests
-    return has_raw_requests or any(name in source.columns for name in DIVERTING_COLUMNS)
+    return (
+        has_raw_requests
+        or source.has_withdrawals
+        or any(name in source.columns for name in DIVERTING_COLUMNS)
+    )
 
 
 def raw_property(name: str) -> Column:
@@ -155,7 +159,9 @@ def with_withdrawals(rows: DataFrame, is_chosen: Column, precision_ms: int) -> D
     )
 
 
-@per_application_by(lambda source, settings, *flags: (source.columns, repr(settings), flags))
+@per_application_by(
+    lambda source, settings, *flags: (source.columns, source.has_withdrawals, repr(settings), flags)
+)
 def _diversion_steps(
     source: MessageInput, settings: Settings, has_begun: bool, from_birth: bool
 ) -> list[dict[str, Column]]:
@@ -183,11 +189,13 @@ def _diversion_steps(
     ]
     if "deliver_window" in source.columns:
         steps += _window_steps(settings, now_ms, sent_ms)
-    by_key = cancels_by_key(source)
+    by_key, past_ms = cancels_by_key(source), now_ms - settings["timerPrecisionMs"]
+    is_withdrawn = F.col("is_withdrawn") if source.has_withdrawals else F.lit(False)
     if "cancel_unique_key" in source.columns:
         # Other records carry out a request by key. Its own goes to a past slot, and is then withdrawn from that.
-        past_ms = now_ms - settings["timerPrecisionMs"]
         steps.append({"requested_time": F.when(by_key, past_ms).otherwise(F.col("requested_time"))})
+    if source.has_withdrawals:
+        steps.append(_as_timers(source, is_withdrawn, past_ms))
     is_delayed = ~F.col("is_half") & (F.coalesce("requested_level", F.lit(0)) > 0)
     # A message that became due after its send is parked too, or it would overtake those that were due before it.
     is_later = F.coalesce(F.col("requested_time") > sent_ms, F.lit(False)) | by_key
@@ -195,7 +203,7 @@ def _diversion_steps(
         is_later = is_later | (F.col("requested_time").isNotNull() & cancelled_name(source).isNotNull())
     steps.append(
         {
-            "is_timed": ~F.col("is_half") & ~is_delayed & is_later & requested.may_be_timed,
+            "is_timed": ~F.col("is_half") & ~is_delayed & is_later & requested.may_be_timed | is_withdrawn,
             "timer_out_ms": timer_out_ms(F.col("requested_time"), settings["timerPrecisionMs"]),
         }
     )
@@ -206,6 +214,8 @@ def _diversion_steps(
         requested.cancel_pair,
         requested.time_of_day_pair,
         requested.window_pair,
+        # A repeated put compares its rows with the log, so only PARKING_PROPERTIES may differ.
+        F.when(is_withdrawn & requested.is_half, requested.half_pairs).otherwise(F.lit("")),
         F.when(F.col("is_half"), F.concat(requested.half_pairs, property_pair("REAL_TOPIC", topic)))
         .when(is_delayed, level_pairs(level, rest_of(F.col("level_list"), F.lit(1)), topic))
         .when(
@@ -245,6 +255,18 @@ def _diversion_steps(
         }
     )
     return steps
+
+
+def _as_timers(source: MessageInput, is_chosen: Column, past_ms: Column) -> dict[str, Column]:
+    """Turn the chosen rows into timed messages, each on its own. One without a later time goes to a past slot."""
+    time = F.col("requested_time")
+    return {
+        "requested_time": F.when(is_chosen, F.greatest(time, past_ms)).otherwise(time),
+        "is_half": F.col("is_half") & ~is_chosen,
+        **{
+            name: F.when(~is_chosen, F.col(name)) for name in ("requested_level", *source.columns & {"batch"})
+        },
+    }
 
 
 def _window_steps(settings: Settings, now_ms: Column, sent_ms: Column) -> list[dict[str, Column]]:

@@ -23,9 +23,8 @@ from commitlake.pipelines.messaging.unique.rule import (
 
 # The `row` of a record that another put has stored, and of one that an earlier attempt of this put has appended.
 OTHER_RECORD, OWN_RECORD = -1, -2
-REFUSED = pa.schema({"row": pa.int64(), "is_repeat": pa.bool_()})
+REFUSED = pa.schema({"row": pa.int64(), "verdict": pa.string()})
 
-_ANY_TIME = range(-(2**63), 2**63)
 _BATCH_ROWS = 20_000
 
 
@@ -34,19 +33,22 @@ class KeyRow(NamedTuple):
 
     Attributes:
         row: The number of the input row, or OTHER_RECORD or OWN_RECORD.
-        state: With `timer_ms`, describes another put's record, as in STATES.
+        state: With the next three fields, describes another put's record, as in `Holder`.
         is_half: With the remaining fields, describes an input row, as in `with_uniqueness`.
     """
 
     name: str
     row: int
-    content: int
+    content: int | None
     state: str | None
     timer_ms: int | None
+    is_open: bool | None
+    cancelled_ms: int | None
     is_half: bool | None
     cancels: bool | None
     by_key: bool | None
     due_ms: int | None
+    sent_ms: int | None
 
 
 @dataclass(frozen=True)
@@ -67,7 +69,7 @@ class EarlierAttempt:
 def refused_rows(
     batches: Iterable[pa.RecordBatch], are_sends: bool, earlier: EarlierAttempt
 ) -> Iterator[pa.RecordBatch]:
-    """Return the input rows that are not accepted, as REFUSED.
+    """Return the input rows whose verdict is not ACCEPTED, as REFUSED.
 
     Args:
         batches: The columns of KeyRow, grouped by `name` and then sorted by `row`. A row that shares its name with no
@@ -85,28 +87,31 @@ def refused_rows(
 
 def _refused_of_key(
     rows: Iterator[KeyRow], are_sends: bool, earlier: EarlierAttempt
-) -> Iterator[tuple[int, bool]]:
-    holders, own_contents = set[Holder](), dict[int, int]()
+) -> Iterator[tuple[int, str]]:
+    holders, own_contents = set[Holder](), dict[int | None, int]()
     for each in rows:
         if each.row >= 0:
             break
         if each.row == OWN_RECORD:
             own_contents[each.content] = own_contents.get(each.content, 0) + 1
         elif each.state is not None:
-            holders.add(Holder(each.content, State(each.state), each.timer_ms, is_stored=True))
+            holder = Holder(each.content, State(each.state), each.timer_ms, is_stored=True)
+            holders.add(holder._replace(is_open=bool(each.is_open), cancelled_ms=each.cancelled_ms))
     else:
         return
     numbered, described = tee(_described(chain([each], rows), own_contents, are_sends, earlier))
     verdicts = verdicts_on((request for _, request in described), list(holders))
     for (row, request), verdict in zip(numbered, verdicts, strict=True):
-        if verdict is not Verdict.ACCEPTED:
-            yield row, verdict is Verdict.REPEAT
-        elif row < earlier.end_row and isinstance(request, Offer) and not request.is_appended:
-            yield row, True  # an earlier append passed over it, and its key has become free since
+        if isinstance(request, Cancellation) or request.is_appended:
+            continue
+        if row < earlier.end_row and verdict is not Verdict.CONFLICT:
+            yield row, Verdict.REPEAT.value  # an earlier append passed over it, even if its key is free now
+        elif verdict is not Verdict.ACCEPTED:
+            yield row, verdict.value
 
 
 def _described(
-    rows: Iterable[KeyRow], own_contents: dict[int, int], are_sends: bool, earlier: EarlierAttempt
+    rows: Iterable[KeyRow], own_contents: dict[int | None, int], are_sends: bool, earlier: EarlierAttempt
 ) -> Iterator[tuple[int, Offer | Cancellation]]:
     """Describe input rows to the rule. Each of the put's own records belongs to the first free row with its content."""
     for each in rows:
@@ -116,10 +121,10 @@ def _described(
             if is_appended:
                 own_contents[each.content] -= 1
             message = Holder(each.content, State.OPEN if each.is_half else State.COMMITTED, due_ms)
-            yield each.row, Offer(message, are_sends, is_appended)
+            yield each.row, Offer(message, are_sends, is_appended, each.sent_ms)
         elif each.by_key:
-            slots = _ANY_TIME if due_ms is None else range(due_ms, due_ms + WIDEST_SLOT_MS)
-            yield each.row, Cancellation(slots, reaches_store=not earlier.has_cancelled)
+            slots = None if due_ms is None else range(due_ms, due_ms + WIDEST_SLOT_MS)
+            yield each.row, Cancellation(slots, not earlier.has_cancelled, each.sent_ms)
         else:
             assert due_ms is not None, "a cancellation that is not by key names its slot"
             yield each.row, Cancellation(range(due_ms, due_ms + 1))

@@ -67,7 +67,8 @@ class PutResult(OperationResult):
         refused: Half messages that did not end as their local transaction decided; None without `local_transaction`.
         unknown: Half messages left for `check_transactions`; None without `local_transaction`.
         dispatch: Result of the dispatch; None unless it was requested.
-        cancelled: Pending messages that the input's cancellations withdrew. None if it has none, or if the put was resumed.
+        cancelled: Messages that the input's cancellations have kept from at least one group, and rows that were stored as
+            cancelled because a unique topic holds their key. None if the input has neither, or if the put was resumed.
         duplicates: Rows left out because their unique topic already has their message. None if the put has read no row
             for such a topic.
     """

@@ -5,14 +5,13 @@ its last append, and a repeated put appends nothing.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import NotRequired, TypedDict
 
 import pyarrow as pa
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.engine.runtime.bitmap import Bitmap
 from commitlake.pipelines.engine.runtime.method_size import split_method
 from commitlake.pipelines.engine.runtime.row_functions import RowFunction, with_values
 from commitlake.pipelines.engine.spark_internals.catalyst import runtime_literal
@@ -20,7 +19,12 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inputs.messages import MessageInput
 from commitlake.pipelines.messaging.produce.accept import final_properties, without_clock
 from commitlake.pipelines.messaging.produce.counted_input import CountedInput
-from commitlake.pipelines.messaging.produce.divert import PARKING_PROPERTIES, may_divert, with_withdrawals
+from commitlake.pipelines.messaging.produce.divert import (
+    PARKING_PROPERTIES,
+    cancels_by_key,
+    may_divert,
+    with_withdrawals,
+)
 from commitlake.pipelines.messaging.produce.put_topics import PutTopics
 from commitlake.pipelines.messaging.produce.repeats import KeyCheck
 from commitlake.pipelines.storage.log.append import append_writes, log_rows, stamped_log_rows
@@ -125,7 +129,7 @@ class Put:
         listed: The counts of the original files. Differs from `counted` if the input was sorted or has a selector.
         is_user_id: Whether the user chose the id, in which case existing appends must be compared with the input.
         journaled: Appends of the batch according to the ingestion journal.
-        withdrawn: The input rows that are stored outside their timer slots. See `Cancellations`.
+        withdraws_all: As in `PutOptions`.
         key_check: The state in which unique topics accepted the rows; None if their rule does not apply.
         has_quarantined: Whether this put, and not an earlier one, has written invalid rows to `rejected_messages`.
     """
@@ -135,7 +139,7 @@ class Put:
     batch_id: str
     is_user_id: bool
     journaled: Mapping[InputRows, int] | None = None
-    withdrawn: Bitmap = field(default_factory=Bitmap)
+    withdraws_all: bool = False
     key_check: KeyCheck | None = None
     has_quarantined: bool = False
 
@@ -237,16 +241,17 @@ class Put:
 
     def _rows_to_write(self, placement: Placement) -> DataFrame | pa.Table:
         given = self.counted.given
-        if given.local_messages is None or self.withdrawn or not self.counted.has_only_good_rows:
+        if given.local_messages is None or not self.counted.has_only_good_rows:
             return self.log_rows(placement)
-        source, settings = given.source, given.rules.settings
+        source, settings, withdraws_all = given.source, given.rules.settings, self.withdraws_all
 
         def to_log_rows(placed: DataFrame) -> DataFrame:
+            placed = _outside_slots(placed, source, settings, withdraws_all)
             keyed, columns = _with_log_columns(placed, source, settings, F.col("batch_id"), F.col("clock"))
             return stamped_log_rows(keyed, columns, settings.segment_bytes)
 
         placed = with_local_offsets(given.local_messages, placement, self._append_id(placement))
-        function = RowFunction(to_log_rows, (Put, without_clock(source, given.rules)))
+        function = RowFunction(to_log_rows, (Put, without_clock(source, given.rules), withdraws_all))
         return function.evaluate(given.spark, with_values(placed, batch_id=self.batch_id))
 
     def log_rows(self, placement: Placement) -> DataFrame:
@@ -255,9 +260,7 @@ class Put:
         placed = self.counted.placed(placement)
         if not self.counted.has_only_good_rows:
             placed = placed.where(F.col("physical_offset").isNotNull())
-        if self.withdrawn:
-            is_listed = self.withdrawn.contains(F.col("input_row"))
-            placed = with_withdrawals(placed, is_listed, rules.settings["timerPrecisionMs"])
+        placed = _outside_slots(placed, source, rules.settings, self.withdraws_all)
         placed, columns = _with_log_columns(
             placed, source, rules.settings, F.lit(self.batch_id), runtime_literal(rules.now_ms)
         )
@@ -316,11 +319,24 @@ class Put:
         """Hash a log row, ignoring values that are assigned at append time."""
         topic, size = F.col("topic"), F.col("size_bytes")
         own = F.regexp_replace("properties", "UNIQ_KEY\x01[0-9A-F]{32}\x02\\z", "")
-        if may_divert(self.counted.source):
+        # Any row for a unique topic may have been stored as a withdrawn timer.
+        if may_divert(self.counted.source) or not self.counted.topics.isdisjoint(
+            self.counted.given.unique.windows
+        ):
             real_topic, _ = target_queue(F.col("properties"))
             topic, size = F.when(is_parking_topic(topic), real_topic).otherwise(topic), F.lit(0)
             own = without(F.col("properties"), *PARKING_PROPERTIES)
         return F.xxhash64(topic, size, "body_crc", "flag", own)
+
+
+def _outside_slots(
+    placed: DataFrame, source: MessageInput, settings: Settings, withdraws_all: bool
+) -> DataFrame:
+    """Move the requests by key and the withdrawn messages out of their timer slots."""
+    if "cancel_unique_key" not in source.columns and not source.has_withdrawals:
+        return placed
+    is_marked = F.col("is_withdrawn") if source.has_withdrawals else F.lit(withdraws_all)
+    return with_withdrawals(placed, cancels_by_key(source) | is_marked, settings["timerPrecisionMs"])
 
 
 def _with_log_columns(

@@ -7,6 +7,8 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
+import pyarrow as pa
+from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.runtime.bitmap import Bitmap
@@ -52,6 +54,11 @@ from commitlake.pipelines.messaging.produce.send_hooks import call_after_hook, c
 from commitlake.pipelines.messaging.produce.staging import temporarily_staged
 from commitlake.pipelines.messaging.produce.unique_columns import Uniqueness
 from commitlake.pipelines.messaging.produce.violations import AcceptRules
+from commitlake.pipelines.messaging.produce.withdrawals import (
+    warn_of_held_keys,
+    with_withdrawn,
+    withdrawal_records,
+)
 from commitlake.pipelines.messaging.retry.send_back import plan_group
 from commitlake.pipelines.storage.body_schemas.versions import SchemaHistory
 from commitlake.pipelines.storage.log.append import commit_append
@@ -64,6 +71,7 @@ from commitlake.pipelines.storage.metadata.topics import plan_make_topics, read_
 from commitlake.pipelines.storage.metadata.unique_windows import unique_windows
 from commitlake.pipelines.storage.rocketmq.compression import Codec
 from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.recent_versions import forget_versions
 from commitlake.pipelines.storage.store.replicas import expect_enough_copies
 from commitlake.pipelines.storage.store.role import expect_master, expect_not_mirror
@@ -81,7 +89,7 @@ class PutOptions:
 
     Attributes:
         is_resolved: Whether the rows are cancellations of messages that are known to be pending, even if overdue.
-        withdrawn: Those of these rows that cancel a withdrawn message. See `Cancellations`.
+        withdraws_all: Whether those messages are withdrawn, so that the rows must leave their timer slots too.
         reserve_batch: Called with the id of each batch before its first append.
         delays_from_birth: Whether delays count from each row's `born_timestamp` instead of from the put.
         are_sends: Whether the rows are an application's sends, which unique topics treat differently from a put's rows.
@@ -97,7 +105,7 @@ class PutOptions:
     hook: Any = None
     body_schemas: Mapping[str, SchemaHistory] | None = None
     is_resolved: bool = False
-    withdrawn: Bitmap = field(default_factory=Bitmap)
+    withdraws_all: bool = False
     reserve_batch: Callable[[str], object] | None = None
     delays_from_birth: bool = False
     are_sends: bool = False
@@ -117,7 +125,7 @@ class BatchCounts:
         cancellations: The appended rows that are cancellations.
         is_new: Whether this put has appended or quarantined a row of the batch.
         is_skipped: Whether an earlier put completed the batch, so that the counts come from `ingestions`.
-        cancelled: Messages that the batch cancelled; None if it has no cancellation, or an earlier put began it.
+        cancelled: As in the result of `put_messages`.
         created_topics: The topics that the batch created.
         first_reason: Why the first of the rejected rows is invalid, if this put has read it.
         duplicates: Rows that unique topics left out as repeats; None if the batch has no row for such a topic.
@@ -221,7 +229,7 @@ def put_input(
                 if counted.is_aligned_with(progress.parts):
                     break
         counted = _revalidate_started_batch(counted, progress, topics, options)
-        put = Put(counted, listed, batch_id, is_user_id, journaled, options.withdrawn)
+        put = Put(counted, listed, batch_id, is_user_id, journaled, options.withdraws_all)
         prepare = _Preparation(context, options, before_append, Scratch(store, cleanup))
         put, progress = prepare(put, progress, has_cancelled=bool(progress.parts))
         warn_of_notices(context, put.counted.splits)
@@ -290,7 +298,20 @@ class _Preparation:
                     put = replace(put, has_quarantined=True)
         if self.before_append is not None:
             self.before_append(put)
+        if put.key_check is not None:
+            earlier = put.counted.given.withdrawn
+            put = self.withdrawing(put, progress, put.key_check.cancelled)
+            warn_of_held_keys(self.context, put.counted, earlier)
         return put, progress
+
+    def withdrawing(self, put: Put, progress: BatchProgress, rows: Bitmap) -> Put:
+        """Append the records with which some more of the put's messages are cancelled as soon as they are stored."""
+        with _detecting_changed_input():
+            if (counted := with_withdrawn(put.counted, rows)) is put.counted:
+                return put
+            _reject_invalid_rows(counted, self.options, progress)  # a timer has further properties
+            _put_records(self.context, withdrawal_records(counted), withdraws_all=True)
+        return replace(put, counted=counted)
 
     def _without_repeats(
         self, put: Put, progress: BatchProgress, has_cancelled: bool
@@ -311,15 +332,36 @@ class _Preparation:
         return replace(put, counted=counted, listed=listed, key_check=check), progress
 
 
-def append_cancellations(context: JobContext, cancellations: Cancellations) -> int | None:
-    """Append the records that carry out requests to cancel by key. Returns their end offset, or None if there are none."""
-    if (records := cancellations.records()) is None:
-        return None
+def append_cancellations(
+    context: JobContext, cancellations: Cancellations
+) -> tuple[Cancellations, int | None]:
+    """Carry out the requests by key on the stored messages.
+
+    The timers' records and the holds come first, and the other messages are looked up afterwards. That finds a timer that
+    was delivered meanwhile, and a message that another put has appended before it could see the hold.
+
+    Returns:
+        The cancellations with those other messages, and the end offset of the records, or None if none was needed.
+    """
+    start_offset, end_offset = read_log_offsets(cancellations.snapshot).next_offset, None
+    if (records := cancellations.records()) is not None:
+        counts = _put_records(context, records)
+        start_offset, end_offset = counts.first_offset or start_offset, counts.next_offset
+    cancellations, later_end_offset = cancellations.cancel_others(context, start_offset)
+    return cancellations, later_end_offset or end_offset
+
+
+def _put_records(
+    context: JobContext, rows: pa.Table | DataFrame, *, withdraws_all: bool = False
+) -> BatchCounts:
     options = PutOptions(
-        InputOptions("parquet"), is_resolved=True, withdrawn=records.withdrawn, keeps_repeats=True
+        InputOptions("parquet"), is_resolved=True, withdraws_all=withdraws_all, keeps_repeats=True
     )
-    with temporarily_staged(context, records.rows, options.input) as listing:
-        return put_input(context, listing, options, f"cancel-{uuid.uuid4().hex}").next_offset
+    batch_id = f"cancel-{uuid.uuid4().hex}"
+    if not isinstance(rows, DataFrame):
+        return put_input(context, InputListing.of_rows(batch_id, rows), options, batch_id, journaled={})
+    with temporarily_staged(context, rows, options.input) as listing:
+        return put_input(context, listing, options, batch_id)
 
 
 def _put_with_cancellations(
@@ -334,11 +376,14 @@ def _put_with_cancellations(
         is_resumed = is_resumed or bool(appended_ranges(snapshot, put.batch_id))
         with _detecting_changed_input():
             cancellations = cancellations_of_input(snapshot, counted, prepare.scratch, is_resumed=is_resumed)
-        append_cancellations(context, cancellations)
-        put = replace(put, withdrawn=cancellations.withdrawn_rows())
+        put = prepare.withdrawing(put, progress, cancellations.withdrawn_rows())
+        if not is_resumed:
+            cancellations, _ = append_cancellations(context, cancellations)
     counts = _put_counted(context, put, topics, progress, prepare)
-    if cancellations is not None and not is_resumed:
-        counts.cancelled, _ = cancellations.report(context)
+    if is_resumed:
+        counts.cancelled = None
+    elif cancellations is not None:
+        counts.cancelled = (counts.cancelled or 0) + cancellations.report(context).cancelled
     if rows_with(Notice.TIMED_WITH_OWN_KEY, counted.splits) and counts.first_offset is not None:
         snapshot, first, end = context.store.snapshot(), counts.first_offset, counts.next_offset or 0
         # Other writers can come between two appends.
@@ -420,6 +465,7 @@ def _put_counted(
 def _count_left_out(put: Put, counts: BatchCounts) -> None:
     counted = put.counted
     counts.rejected = counted.bad_rows
+    counts.cancelled = len(counted.given.withdrawn) or None
     counts.is_new = put.has_quarantined or counts.appended > 0
     counts.first_reason = next((reason for split in counted.splits for _, reason in split.bad), None)
     if put.key_check is not None and (put.key_check.windows or counted.given.unique.refused):

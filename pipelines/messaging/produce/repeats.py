@@ -8,7 +8,7 @@ No verdict is stored. A resumed put finds the rows that it has appended by their
 """
 
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import accumulate, pairwise
 
@@ -20,6 +20,7 @@ from pyspark.sql import functions as F
 from pyspark.sql.pandas.types import from_arrow_schema
 
 from commitlake.pipelines.engine.runtime.bitmap import Bitmap
+from commitlake.pipelines.engine.runtime.row_functions import with_values
 from commitlake.pipelines.messaging.produce.counted_input import CountedInput
 from commitlake.pipelines.messaging.produce.key_rows import (
     OTHER_RECORD,
@@ -29,6 +30,8 @@ from commitlake.pipelines.messaging.produce.key_rows import (
     KeyRow,
     refused_rows,
 )
+from commitlake.pipelines.messaging.produce.named_states import open_origins
+from commitlake.pipelines.messaging.produce.notices import Notice, rows_with
 from commitlake.pipelines.messaging.produce.unique_columns import Refusals, content_of
 from commitlake.pipelines.messaging.transaction.halves import settled_before_import
 from commitlake.pipelines.messaging.unique.holders import (
@@ -39,6 +42,7 @@ from commitlake.pipelines.messaging.unique.holders import (
     plain_body,
     states_among,
 )
+from commitlake.pipelines.messaging.unique.rule import State, Verdict
 from commitlake.pipelines.storage.log.count import CARRIED, CARRIED_ROW, rejected_rows
 from commitlake.pipelines.storage.log.offset_columns import input_row
 from commitlake.pipelines.storage.metadata.topics import read_topics
@@ -49,6 +53,8 @@ from commitlake.pipelines.storage.store.row_filter import RowFilter
 from commitlake.pipelines.storage.store.scratch import Scratch
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
+
+_NOT_ACCEPTED = (Verdict.REPEAT, Verdict.CONFLICT, Verdict.CANCELLED)
 
 
 class KeysChangedError(Exception):
@@ -61,15 +67,17 @@ class KeyCheck:
 
     Attributes:
         windows: The windows of the input's unique topics.
-        keys: The keys of the accepted rows; None if the input has none.
+        keys: The keys of the accepted messages; None if the input has none.
         known_appends: The last append that the verdicts take into account, and then the put's own appends.
         holder_offset: The offset of the newest record of an earlier message with one of the input's keys.
+        cancelled: The accepted rows whose key a cancellation holds.
     """
 
     windows: Windows
     keys: pa.Table | DataFrame | None = None
     known_appends: tuple[int, ...] = ()
     holder_offset: int | None = None
+    cancelled: Bitmap = field(default_factory=Bitmap)
 
     def after_append(self, append_seq: int) -> KeyCheck:
         """Return the check after one of the put's own appends, whose keys do not make its verdicts stale."""
@@ -104,12 +112,13 @@ def decide_rows(
 ) -> tuple[Refusals, KeyCheck]:
     """Return the input rows that unique topics refuse, other than those that `counted` has left out already."""
     windows = {topic: ms for topic, ms in counted.given.unique.windows.items() if topic in counted.topics}
-    if not windows or not any(split.carried_bytes for split in counted.splits):
+    has_messages = counted.good_rows > rows_with(Notice.PARKED_CANCELLATION, counted.splits)
+    if not windows or not has_messages or not any(split.carried_bytes for split in counted.splits):
         return Refusals(), KeyCheck(windows)
-    decision = _Decision(snapshot, counted, earlier, windows)
+    decision = _Decision(snapshot, counted, earlier, windows, scratch)
     if all(split.carried or not split.carried_bytes for split in counted.splits):
         return decision.on_driver()
-    return decision.on_executors(scratch)
+    return decision.on_executors()
 
 
 def with_current_windows(snapshot: Snapshot, counted: CountedInput) -> CountedInput:
@@ -141,6 +150,7 @@ class _Decision:
     counted: CountedInput
     earlier: EarlierAttempt
     windows: Windows
+    scratch: Scratch
 
     def on_driver(self) -> tuple[Refusals, KeyCheck]:
         snapshot, keys = self.snapshot, _carried_keys(self.counted)
@@ -156,34 +166,43 @@ class _Decision:
             contested = contested.drop_columns("content").append_column(
                 "content", plain["content"].take(places)
             )
-        stored = {OWN_RECORD: own.select(["name", "content"]), OTHER_RECORD: self._few_states(others)}
+        states = self._few_states(others)
+        is_open = self._few_open_origins(keys, states).has(states["origin_offset"])
+        stored = {
+            OWN_RECORD: own.select(["name", "content"]),
+            OTHER_RECORD: with_values(states, is_open=is_open),
+        }
         parts = [rows.append_column(CARRIED_ROW, pa.repeat(row, len(rows))) for row, rows in stored.items()]
         rows = pa.concat_tables([contested, *parts], promote_options="default").select(KeyRow._fields)
         ordered = rows.sort_by([("name", "ascending"), (CARRIED_ROW, "ascending")])
         found = pa.Table.from_batches(self._refused_rows(ordered.to_batches()), REFUSED)
-        numbers, is_repeat = found["row"].to_numpy(), found["is_repeat"].to_numpy()
-        refused = Refusals(Bitmap.of(numbers), Bitmap.of(numbers[~is_repeat]))
-        accepted = keys.filter(pa.array(~refused.rows.has(keys[CARRIED_ROW])))
-        return refused, self._check(accepted or None, pc.max(others["source_offset"]).as_py())
+        repeats, conflicts, cancelled = (
+            Bitmap.of(found.filter(pc.field("verdict") == each.value)["row"]) for each in _NOT_ACCEPTED
+        )
+        refused = Refusals(repeats | conflicts, conflicts)
+        accepted = keys.filter(pa.array(~refused.rows.has(keys[CARRIED_ROW]))).filter(~pc.field("cancels"))
+        holder_offset = pc.max(others.filter(pc.field("content").is_valid())["source_offset"]).as_py()
+        return refused, self._check(accepted or None, holder_offset, cancelled)
 
-    def on_executors(self, scratch: Scratch) -> tuple[Refusals, KeyCheck]:
-        snapshot, row = self.snapshot, F.col(CARRIED_ROW)
+    def on_executors(self) -> tuple[Refusals, KeyCheck]:
+        snapshot, scratch, row = self.snapshot, self.scratch, F.col(CARRIED_ROW)
         keys = scratch.kept(_input_keys(self.counted))
         records = join_records(snapshot, keys, self.windows, self._since_ms, scratch)
         rows, holder_offset = keys, None
         if "sys_flag" in self.counted.source.columns and not keys.where("is_compressed").isEmpty():
             rows = keys.drop("content").join(scratch.kept(_plain_contents(self.counted)), CARRIED_ROW)
         if records is None:
-            rows = rows.withColumns(
-                {"state": F.lit(None).cast("string"), "timer_ms": F.lit(None).cast("long")}
-            )
+            kinds = {"state": "string", "timer_ms": "long", "is_open": "boolean", "cancelled_ms": "long"}
+            rows = rows.withColumns({name: F.lit(None).cast(kind) for name, kind in kinds.items()})
         else:
             is_own = F.col("append_id").isin(self.earlier.append_ids)
             own, others = records.where(is_own).select("name", "content"), records.where(~is_own)
-            for number, stored in ((OWN_RECORD, own), (OTHER_RECORD, self._many_states(others))):
+            is_open = self._many_open_origins(keys).contains(F.col("origin_offset"))
+            states = self._many_states(others).withColumn("is_open", is_open)
+            for number, stored in ((OWN_RECORD, own), (OTHER_RECORD, states)):
                 numbered = stored.withColumn(CARRIED_ROW, F.lit(number).cast("long"))
                 rows = rows.unionByName(numbered, allowMissingColumns=True)
-            holder_offset = others.agg(F.max("source_offset")).collect()[0][0]
+            holder_offset = others.where("content IS NOT NULL").agg(F.max("source_offset")).collect()[0][0]
         # Spark sorts by the first eight bytes of the first column, and then compares rows. Names start with their topic.
         rows = rows.select(*KeyRow._fields, F.xxhash64("name").alias("name_hash"))
         of_key = Window.partitionBy("name_hash", "name").orderBy(row)
@@ -191,8 +210,26 @@ class _Decision:
         contested = rows.withColumn("is_contested", is_contested).where("is_contested")
         ordered = contested.drop("is_contested").sortWithinPartitions("name_hash", "name", row)
         found = scratch.kept(ordered.mapInArrow(self._refused_rows, from_arrow_schema(REFUSED)))
-        refused = Refusals(Bitmap.collected(found, row), Bitmap.collected(found.where("NOT is_repeat"), row))
-        return refused, self._check(keys.where(~refused.rows.contains(row)), holder_offset)
+        repeats, conflicts, cancelled = (
+            Bitmap.collected(found.where(F.col("verdict") == each.value), row) for each in _NOT_ACCEPTED
+        )
+        refused = Refusals(repeats | conflicts, conflicts)
+        accepted = keys.where(~refused.rows.contains(row) & ~F.col("cancels"))
+        return refused, self._check(accepted, holder_offset, cancelled)
+
+    def _few_open_origins(self, keys: pa.Table, states: pa.Table) -> Bitmap:
+        """Find the stored messages, other than timers, that the input can still cancel in order to replace them."""
+        names = states.filter((pc.field("state") != State.CANCELLED.value) & pc.field("timer_ms").is_null())
+        for rows in (keys.filter(pc.field("by_key")), keys.filter(~pc.field("cancels"))):
+            names = names.filter(pc.is_in(names["name"], rows["name"].combine_chunks()))
+        return open_origins(self.scratch, names) if names and not self.earlier.has_cancelled else Bitmap()
+
+    def _many_open_origins(self, keys: DataFrame) -> Bitmap:
+        if self.earlier.has_cancelled or not rows_with(Notice.CANCELS, self.counted.splits):
+            return Bitmap()
+        requested = keys.where("by_key").join(keys.where("NOT cancels"), "name", "left_semi")
+        names = self.scratch.kept(requested.select("name"))
+        return Bitmap() if names.isEmpty() else open_origins(self.scratch, names)
 
     @property
     def _now_ms(self) -> int:
@@ -226,10 +263,11 @@ class _Decision:
         state = F.when(F.col("settled_as").isNull(), F.col("state"))
         return states.join(ended, "source_offset", "left").withColumn("state", state)
 
-    def _check(self, accepted: pa.Table | DataFrame | None, holder_offset: int | None) -> KeyCheck:
-        return KeyCheck(
-            self.windows, accepted, (self.snapshot.transaction_version(COMMITLOG),), holder_offset
-        )
+    def _check(
+        self, accepted: pa.Table | DataFrame | None, holder_offset: int | None, cancelled: Bitmap
+    ) -> KeyCheck:
+        known_appends = (self.snapshot.transaction_version(COMMITLOG),)
+        return KeyCheck(self.windows, accepted, known_appends, holder_offset, cancelled)
 
 
 def _carried_keys(counted: CountedInput) -> pa.Table:

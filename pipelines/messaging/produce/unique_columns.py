@@ -75,7 +75,8 @@ def with_uniqueness(
     row = F.col("row_of_verdict")
     conflict = F.format_string(
         "topic %s is unique, and already has the unique_key %s with another body, tag or due time; to replace a "
-        "scheduled message, first `cancel` it",
+        "message that is not consumed yet, cancel it just before: with cancel_unique_key in the same input, or for a "
+        "send with `cancel`",
         "topic",
         quoted(own_unique_key(source)),
     )
@@ -123,6 +124,7 @@ def _key_columns(source: MessageInput, topics: tuple[str, ...]) -> tuple[Column,
         "cancels": cancels,
         "by_key": by_key,
         "due_ms": due_ms,
+        "sent_ms": F.col("born_timestamp") if has("born_timestamp") else F.lit(None).cast("long"),
     }
     # Arrow refuses a null struct that has a field which is not nullable.
     carried = F.struct(*(F.when(key.isNotNull(), value).alias(name) for name, value in fields.items()))

@@ -8,7 +8,7 @@ For keys on the driver, call `find_records` and then `states_among`. For keys in
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from functools import partial, reduce
 
 import numpy as np
@@ -20,6 +20,7 @@ from pyspark.sql.pandas.types import from_arrow_schema
 
 from commitlake.pipelines.engine.runtime.bitmap import Sieve
 from commitlake.pipelines.engine.runtime.query_size import isolated_reads
+from commitlake.pipelines.engine.runtime.row_functions import with_values
 from commitlake.pipelines.engine.spark_internals.catalyst import search
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import row_count
 from commitlake.pipelines.messaging.delay.deliver import WAITING_KINDS
@@ -32,9 +33,12 @@ from commitlake.pipelines.messaging.delay.settled import (
 from commitlake.pipelines.messaging.unique.keys import content_hash, indexed_word, real_topic, stored_name
 from commitlake.pipelines.messaging.unique.records import RECORDS, STATES, record_states, states_in
 from commitlake.pipelines.messaging.unique.rule import Holder, State
+from commitlake.pipelines.storage.encodings.cancel_claims import CANCEL
+from commitlake.pipelines.storage.log.cancelled import cancellation_count
 from commitlake.pipelines.storage.log.claims import (
     NEAR_BYTES,
     SETTLE,
+    Span,
     at_offsets,
     in_spans,
     spans_of,
@@ -42,10 +46,11 @@ from commitlake.pipelines.storage.log.claims import (
     unclaimed,
     unclaimed_of_many,
 )
-from commitlake.pipelines.storage.log.park import parked_messages, parked_rows
+from commitlake.pipelines.storage.log.park import is_withdrawn, parked_messages, parked_rows
 from commitlake.pipelines.storage.metadata.unique_windows import Windows
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, PLAIN, TRANSACTION_BITS
 from commitlake.pipelines.storage.rocketmq.names import (
+    CANCELLATION_TOPIC,
     HALF_TOPIC,
     HOLDING_TOPICS,
     SCHEDULE_TOPIC,
@@ -53,9 +58,10 @@ from commitlake.pipelines.storage.rocketmq.names import (
 )
 from commitlake.pipelines.storage.rocketmq.properties import stored_property
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
+from commitlake.pipelines.storage.rocketmq.settings import LONG_MAX
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append, undispatched
-from commitlake.pipelines.storage.store.row_filter import RowFilter, between, one_of
+from commitlake.pipelines.storage.store.row_filter import RowFilter, between, equal_to, one_of
 from commitlake.pipelines.storage.store.scratch import Scratch, in_bulk
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.bodies import decompressed_body, may_be_compressed
@@ -129,9 +135,13 @@ def is_any_key_appended(
 
 def states_among(snapshot: Snapshot, records: pa.Table, windows: Windows, now_ms: int) -> pa.Table:
     """Return whether and how each of the RECORDS holds its key now, as STATES."""
-    is_cancelled = _cancelled_flags(
-        snapshot, records.filter(pc.field("topic").isin([SCHEDULE_TOPIC, TIMER_TOPIC]))
-    )
+    if (found := _cancel_times(snapshot, spans_of_offsets(records["origin_offset"].to_numpy()))) is not None:
+        times = found.where(_is_among(records["origin_offset"], F.col("origin_offset"))).toArrow()
+        places = pc.index_in(records["origin_offset"], times["origin_offset"].combine_chunks())
+        cancelled_ms = pc.coalesce(records["cancelled_ms"], times["recorded_ms"].take(places))
+        records = with_values(records, cancelled_ms=cancelled_ms)
+    is_scheduled = pc.field("topic").isin([SCHEDULE_TOPIC, TIMER_TOPIC]) & pc.field("cancelled_ms").is_null()
+    is_cancelled = _cancelled_flags(snapshot, records.filter(is_scheduled))
     if halves := records.filter(pc.field("topic") == HALF_TOPIC):
         open_halves = unclaimed_of_many(snapshot, halves, SETTLE)
         is_cancelled |= dict.fromkeys(open_halves["source_offset"].to_pylist(), False)
@@ -141,6 +151,9 @@ def states_among(snapshot: Snapshot, records: pa.Table, windows: Windows, now_ms
 
 def join_states(snapshot: Snapshot, records: DataFrame, windows: Windows, now_ms: int) -> DataFrame:
     """Like `states_among`, for rows of `join_records`."""
+    if (times := _cancel_times(snapshot, [(0, LONG_MAX)])) is not None:
+        cancelled_ms = F.coalesce("cancelled_ms", "recorded_ms")
+        records = records.join(times, "origin_offset", "left").withColumn("cancelled_ms", cancelled_ms)
     halves = records.where(F.col("topic") == HALF_TOPIC)
     claims = halves.select("source_offset", F.lit(SETTLE).alias("claim"))
     flags = unclaimed(snapshot, claims, spans_of(halves)).select(
@@ -184,23 +197,38 @@ def rows_at(snapshot: Snapshot, offsets: np.ndarray) -> DataFrame:
 
 
 def _as_records(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
-    """Keep the log rows that are messages, and add the columns of RECORDS."""
+    """Keep the log rows that are messages or requests that hold a key, and add the columns of RECORDS."""
     body = F.col("body")
     if may_be_compressed(snapshot):
         body = plain_body(body, snapshot.store.settings["maxUnpackedBytes"])
-    is_message = (F.col("topic") != TIMER_TOPIC) | stored_property("TIMER_DEL_UNIQKEY").isNull()
+    cancels = stored_property("TIMER_DEL_UNIQKEY")
+    is_message = (F.col("topic") != TIMER_TOPIC) | cancels.isNull()
+    holds_key = is_withdrawn(F.col("due_ms")) & (cancels == stored_name())
     # A broker's log can have prepared and rolled-back records in an ordinary topic, where no consumer sees them.
     is_visible = F.col("topic").isin(*HOLDING_TOPICS) | F.col("sys_flag").bitwiseAND(TRANSACTION_BITS).isin(
         PLAIN, COMMITTED
     )
-    return rows.where(is_message & is_visible).withColumns(
+    return rows.where((is_message | holds_key) & is_visible).withColumns(
         {
             "name": stored_name(),
             "real_topic": real_topic(),
-            "content": content_hash(body, F.col("properties")),
+            "content": F.when(is_message, content_hash(body, F.col("properties"))),
             "source_offset": F.col("physical_offset"),
+            "origin_offset": F.coalesce("origin_offset", "physical_offset"),
+            "cancelled_ms": F.when(~is_message, F.col("born_timestamp")),
+            # Retention may re-append a request, which must not prolong its window.
+            "store_timestamp": F.when(is_message, F.col("store_timestamp")).otherwise(F.col("due_ms")),
         }
     )
+
+
+def _cancel_times(snapshot: Snapshot, origins: Sequence[Span]) -> DataFrame | None:
+    """Return `origin_offset` and `recorded_ms` of the messages that are cancelled in every group. None if there is none."""
+    wanted = equal_to(topic=CANCELLATION_TOPIC, claim=CANCEL) & RowFilter({"origin_offset": origins})
+    if not origins or not cancellation_count(snapshot) or not snapshot.may_have(COMMITLOG, wanted):
+        return None
+    by_message = snapshot.read(COMMITLOG, wanted).groupBy("origin_offset")
+    return by_message.agg(F.min("store_timestamp").alias("recorded_ms"))
 
 
 def _cancelled_flags(snapshot: Snapshot, scheduled: pa.Table) -> dict[int, bool]:

@@ -31,6 +31,12 @@ def key_columns(topic: Column, key: Column, word: Column) -> dict[str, Column]:
     }
 
 
+def topic_and_key(name: Column) -> tuple[Column, Column]:
+    """Split a `name`. A topic has no plus sign."""
+    topic = F.substring_index(name, "+", 1)
+    return topic, F.substr(name, F.length(topic) + 2)
+
+
 def content_hash(plain_body: Column, properties: Column) -> Column:
     """Hash what a repeat must have in common with its original: the body, the tag and any absolute due time.
 

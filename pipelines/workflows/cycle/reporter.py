@@ -171,7 +171,8 @@ def _describe(key: str, result: OperationResult) -> str | None:
     """
     match result:
         case InboxResult() if result.files:
-            return f"inbox: {plural(result.appended, 'message')} appended from {plural(result.files, 'file')}"
+            cancelled = f", {result.cancelled:,} cancelled" if result.cancelled else ""
+            return f"inbox: {plural(result.appended, 'message')} appended from {plural(result.files, 'file')}{cancelled}"
         case PutResult() if result.appended or result.already or result.rejected:
             return (
                 f"put: {plural(result.appended, 'message')} appended, {result.already:,} already stored, "

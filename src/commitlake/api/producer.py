@@ -263,10 +263,12 @@ class Producer:
         return TransactionSendResult(row["unique_key"], state)
 
     def cancel(self, topic: str, unique_key: str, *, now_ms: int | None = None) -> None:
-        """Cancel the earlier timed messages with this topic and unique key, even if they are still in the inbox.
+        """Cancel the earlier messages with this topic and unique key in every group, even if they are still in the inbox.
 
-        Returns once the request is on the disk. The service warns if it finds no such message, or has delivered it.
-        A message that is sent afterwards is delivered, even with the same key and due time.
+        Returns once the request is on the disk. It takes effect when the service drains it, and stops every call that has
+        not begun by then. The service warns if it finds no such message, or if every group has consumed it.
+        A message that is sent afterwards is delivered, even with the same key and due time. A unique topic holds the key
+        for its window, so a later put stores its row as cancelled.
 
         Raises:
             BadInput: If the topic or the key is invalid.

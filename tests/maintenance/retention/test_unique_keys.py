@@ -67,7 +67,7 @@ def test_cancelled_message_holds_its_key_until_a_window_after_it_was_due(harness
     invoices.put(0, CANCELLED)
     invoices.store.cancel("T", ["cancelled"], now_ms=at(0))
     early = invoices.expire(0), invoices.expire(50)
-    assert (early[1].segments, early[1].rolled) == (2, 2)
+    assert (early[1].segments, early[1].rolled) == (2, 3)
     invoices.put(50, *FILLERS)
     assert invoices.put(50, CANCELLED) == 0
     assert invoices.store.deliver(now_ms=at(101)).delivered == 0

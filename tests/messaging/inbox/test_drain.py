@@ -265,6 +265,6 @@ def test_producer_cancels_a_send_of_the_same_or_an_earlier_drain(opened, tmp_pat
         producer.cancel("T", key)
     producer.send("T", "kept", delay="90m", unique_key="reminder 1", queue_id=3)
     producer.send("T", "no such queue", queue_id=99)
-    assert store.drain(inbox) == InboxResult(appended=2, files=5, rejected=1)
+    assert store.drain(inbox) == InboxResult(appended=2, files=5, rejected=1, cancelled=2)
     assert store.deliver(now_ms=time.time_ns() // 1_000_000 + 2 * HOUR_MS).delivered == 1
     assert (bodies(store)[-1], log_records(store)[-1].queue_id) == ("kept", 3)

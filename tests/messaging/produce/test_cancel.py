@@ -1,14 +1,15 @@
-"""Cancelling scheduled messages by topic and unique key."""
+"""Cancelling messages by topic and unique key."""
 
 import itertools
 import uuid
+from collections import Counter
 from types import SimpleNamespace
 
 import pyarrow as pa
 import pytest
 
 from commitlake import BadInput, Store
-from commitlake.pipelines.messaging.produce import cancel, cancellations
+from commitlake.pipelines.messaging.produce import cancel_keys, cancellations
 from commitlake.pipelines.messaging.produce import put_input as putting
 from commitlake.pipelines.messaging.produce.cancel_matches import REQUESTS, TARGETS, match
 from tests.harness import START_MS, WHEEL
@@ -33,23 +34,25 @@ def table(schema, *rows):
     return pa.Table.from_pylist([dict(zip(schema.names, row, strict=True)) for row in rows], schema)
 
 
-def test_request_matches_its_slot_or_every_earlier_timer():
-    requests = table(REQUESTS, ("a", None, True, 5), ("b", 20, False, 6), ("c", None, False, 7))
-    rows = [
-        (name, "timer", due_ms, None, row) for name in "abc" for due_ms, row in ((10, -1), (15, 4), (20, 9))
-    ]
-    matches = match(requests, table(TARGETS, *rows, ("a", "schedule", 30, 0, -1)))
-    assert sorted((row["name"], row["due_ms"]) for row in matches.to_pylist()) == [
-        ("a", 10),
-        ("a", 15),
-        ("b", 20),
+def test_request_matches_its_slot_or_every_earlier_message():
+    requests = table(
+        REQUESTS, ("a", None, True, 5, None), ("b", 20, False, 6, None), ("c", None, False, 7, None)
+    )
+    messages = ((10, -1), (None, 3), (15, 4), (20, 9))
+    rows = [(name, due_ms, None, row, None) for name in "abc" for due_ms, row in messages]
+    matches = match(requests, table(TARGETS, *rows, ("a", None, 0, -1, "consumed")))
+    assert sorted((row["name"], row["row"]) for row in matches.to_pylist()) == [
+        ("a", -1),
+        ("a", 3),
+        ("a", 4),
+        ("b", 9),
     ]
 
 
 @pytest.mark.parametrize(("recalled_ms", "expected"), [(1_000, [1_000]), (1_001, [2_000]), (2_001, [])])
 def test_recall_matches_the_earlier_timer_to_which_its_time_was_rounded(recalled_ms, expected):
-    targets = [("a", "timer", due_ms, None, row) for due_ms in (1_000, 2_000) for row in (4, 6)]
-    matches = match(table(REQUESTS, ("a", recalled_ms, True, 5)), table(TARGETS, *targets))
+    targets = [("a", due_ms, None, row, None) for due_ms in (None, 1_000, 2_000) for row in (4, 6)]
+    matches = match(table(REQUESTS, ("a", recalled_ms, True, 5, None)), table(TARGETS, *targets))
     assert matches["due_ms"].to_pylist() == expected
 
 
@@ -79,9 +82,11 @@ def test_put_cancels_by_key_and_reports_the_rest(harness, tmp_path):
         f"T,wrong time,,{LATER_MS}\n"
     )
     run = scenario.job("put_messages", START_MS + MINUTE_MS, "--input", requests)
-    assert (run.result["appended"], run.result["cancelled"], run.result["first_offset"]) == (0, 4, None)
-    assert "delay level cannot be cancelled and will be delivered: 'level'" in run.stderr
-    assert "2 cancellations matched no pending message: 'unknown' in topic T, 'wrong time'" in run.stderr
+    assert (run.result["appended"], run.result["cancelled"], run.result["first_offset"]) == (0, 5, None)
+    assert (
+        "2 cancellations matched no pending message. 'unknown' in topic T is unknown. 'wrong time'"
+        in run.stderr
+    )
 
     # A broker honours a cancellation only in the slot of its message.
     records = [read_properties(row.properties) for row in scenario.rows() if row.topic == WHEEL]
@@ -94,8 +99,7 @@ def test_put_cancels_by_key_and_reports_the_rest(harness, tmp_path):
         if (f"{each['REAL_TOPIC']}+{each['UNIQ_KEY']}", each["TIMER_OUT_MS"]) in slots
     ]
     assert [each["UNIQ_KEY"] for each in hit] == ["a", "a", "b+1", "overdue"]
-    assert scenario.store.scheduled_messages.count() == 3
-    assert delivered(scenario) == ["a", "level", "wrong time"]
+    assert delivered(scenario) == ["a", "wrong time"]
     scenario.job("dispatch", LATER_MS)
     scenario.job("validate", LATER_MS, "--suite", "log", "--suite", "lineage")
 
@@ -107,6 +111,7 @@ def test_joins_cancel_as_the_driver_does(harness, monkeypatch, caplog):
     rows = [
         timed("a", 20 * MINUTE_MS),
         timed("own"),
+        {"topic": "T", "body": "plain", "unique_key": "own"},
         *(
             {"topic": "T", "cancel_unique_key": key}
             for key in [*"lkjihgfedcbaa", "own", "level", "gone", "raced"]
@@ -144,15 +149,18 @@ def test_joins_cancel_as_the_driver_does(harness, monkeypatch, caplog):
         result = store.put_messages(
             str(scenario.input(*rows)), batch_id="requests", now_ms=START_MS + MINUTE_MS
         )
-        log = [(each.physical_offset, each.due_ms, each.properties) for each in log_records(scenario.store)]
-        return result.cancelled, [each.message for each in caplog.records if each.levelname == "WARNING"], log
+        # The order of the records, and so their target queue, has no meaning.
+        records = log_records(scenario.store)
+        log = Counter((each.due_ms, each.properties.partition("REAL_QID")[0], each.claim) for each in records)
+        warnings = [each.message for each in caplog.records if each.levelname == "WARNING"]
+        return result.cancelled, warnings, log
 
     on_driver = history()
     monkeypatch.setattr(cancellations, "FEW_REQUESTS", 0)
     monkeypatch.setattr(cancellations, "TASK_ROWS", 10)
     assert history() == on_driver
-    assert on_driver[0] == 15
-    assert "7 cancellations matched no pending message: 'gone' in topic T, 'raced'" in on_driver[1][1]
+    assert on_driver[0] == 19
+    assert "5 cancellations matched no pending message. 'z' in topic T is unknown. 'y'" in on_driver[1][0]
 
 
 @pytest.mark.slow
@@ -166,7 +174,7 @@ def test_request_applies_only_to_earlier_messages(harness, crash_after, monkeypa
         timed("k", 20 * MINUTE_MS, body="before"), request, timed("k", 30 * MINUTE_MS, body="after")
     )
     second = scenario.input({"topic": "T", "body": "plain"})
-    with crash_after(2):  # the cancellation records and the first file
+    with crash_after(3):  # the records for its own and the stored message, and the first file
         put(scenario, [first, second])
     assert put(scenario, [first, second]) == (1, 3)
 
@@ -176,35 +184,22 @@ def test_request_applies_only_to_earlier_messages(harness, crash_after, monkeypa
 
 
 @pytest.mark.slow
-def test_late_cancellation_reports_the_state(harness):
-    scenario = harness()
-    scenario.put(START_MS, timed("failed", MINUTE_MS), timed("twice"))
-    scenario.job("cancel", START_MS, "--topic", "T", "twice")
-    scenario.deliver(START_MS + MINUTE_MS)
-    failure = scenario.input({"physical_offset": scenario.by_key("failed")[-1].physical_offset})
-    scenario.job("send_back", START_MS + MINUTE_MS, "--group", "billing", "--input", failure)
-    run = scenario.job("cancel", START_MS + MINUTE_MS, "--topic", "T", "failed", "twice", "unknown")
-    assert (run.result["cancelled"], run.result["unmatched"]) == (0, 3)
-    for state in ("'failed' is retrying in group billing", "'twice' is cancelled", "no message 'unknown'"):
-        assert state in run.stderr
-
-
-@pytest.mark.slow
-def test_cancel_counts_only_what_is_never_delivered(harness, monkeypatch):
+def test_cancel_also_stops_a_timer_that_deliver_wins(harness, monkeypatch):
     scenario = harness()
     scenario.put(START_MS, timed("a"), timed("b"), timed("raced", MINUTE_MS))
-    run = scenario.job("cancel", START_MS, "--topic", "T", "a", "a", "unknown")
+    run = scenario.job("cancel", START_MS, "--topic", "T", "a", "a", "unknown", exit_status=1)
     assert (run.result["cancelled"], run.result["unmatched"], "'unknown'" in run.stderr) == (1, 1, True)
 
-    def after_a_delivery(*arguments, append=cancel.append_cancellations):
+    def after_a_delivery(*arguments, append=cancel_keys.append_cancellations):
         scenario.deliver(START_MS + MINUTE_MS)
         return append(*arguments)
 
-    monkeypatch.setattr(cancel, "append_cancellations", after_a_delivery)
+    monkeypatch.setattr(cancel_keys, "append_cancellations", after_a_delivery)
     store = Store(scenario.store.spark, scenario.store.uri)
     result = store.cancel("T", ["a", "b", "raced"], now_ms=START_MS + MINUTE_MS)
-    assert (result.cancelled, result.unmatched) == (1, 2)
+    assert (result.cancelled, result.unmatched, result.unknown) == (2, 1, 0)
     assert delivered(scenario) == ["raced"]
+    assert [row.state for row in store.message_states.collect()] == ["cancelled"] * 3
     for arguments in (("T", []), ("T", 7), ("missing", "a")):
         with pytest.raises(BadInput):
             store.cancel(*arguments)

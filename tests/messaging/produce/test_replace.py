@@ -7,7 +7,7 @@ import pytest
 
 from commitlake import Producer
 from commitlake.pipelines.brokers.export_store.timer import UNIT
-from commitlake.pipelines.messaging.produce import cancel
+from commitlake.pipelines.messaging.produce import cancel_keys
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.harness import START_MS, StoreHarness, apply_retention
 from tests.messaging.inbox.drains import DrainingStore
@@ -129,11 +129,11 @@ def test_message_that_retention_moves_during_its_cancellation_stays_cancelled(ha
     one.put(now_ms, FILLER)
     one.job("dispatch", now_ms)
 
-    def after_retention(*arguments, append=cancel.append_cancellations):
+    def after_retention(*arguments, append=cancel_keys.append_cancellations):
         assert apply_retention(one.store.uri, now_ms, 1).rolled == 1
         return append(*arguments)
 
-    monkeypatch.setattr(cancel, "append_cancellations", after_retention)
+    monkeypatch.setattr(cancel_keys, "append_cancellations", after_retention)
     assert one.job("cancel", now_ms, "--topic", "T", "meeting-7").result["cancelled"] == 1
     one.put(now_ms, reminder("room 2"))
     assert_pending(one, "room 2")

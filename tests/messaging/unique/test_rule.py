@@ -15,9 +15,10 @@ from commitlake.pipelines.storage.metadata.topics import TopicConfig
 from commitlake.pipelines.storage.metadata.unique_windows import expect_retention_covers, parse_window_ms
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 
-ACCEPTED, REPEAT, CONFLICT = Verdict
+ACCEPTED, REPEAT, CONFLICT, STORED_CANCELLED = Verdict
 COMMITTED, OPEN, CANCELLED = State
 PUT, SEND, HALF = Offer(Holder(1)), Offer(Holder(1), is_send=True), Offer(Holder(1, OPEN))
+HOLD = Holder(None, CANCELLED, is_stored=True, cancelled_ms=10)
 
 
 @pytest.mark.parametrize(
@@ -34,7 +35,16 @@ PUT, SEND, HALF = Offer(Holder(1)), Offer(Holder(1), is_send=True), Offer(Holder
         (HALF, [Holder(2, OPEN)], CONFLICT),
         (HALF, [Holder(1)], REPEAT),
         (PUT, [Holder(1, CANCELLED)], REPEAT),
-        (PUT, [Holder(2, CANCELLED)], ACCEPTED),
+        (PUT, [Holder(2, CANCELLED)], STORED_CANCELLED),
+        (PUT, [HOLD], STORED_CANCELLED),
+        (HALF, [HOLD], STORED_CANCELLED),
+        (PUT, [HOLD, Holder(2)], CONFLICT),
+        (SEND, [HOLD], ACCEPTED),
+        (SEND._replace(sent_ms=10), [HOLD], ACCEPTED),
+        (SEND._replace(sent_ms=9), [HOLD], STORED_CANCELLED),
+        (SEND._replace(sent_ms=9), [HOLD, Holder(1, CANCELLED)], REPEAT),
+        (SEND._replace(sent_ms=11), [HOLD, Holder(1, CANCELLED, cancelled_ms=12)], ACCEPTED),
+        (SEND._replace(sent_ms=11), [Holder(1, CANCELLED, cancelled_ms=12)], REPEAT),
         (SEND, [Holder(1, CANCELLED)], ACCEPTED),
         (PUT, [Holder(2), Holder(1, CANCELLED)], REPEAT),
         (SEND, [Holder(1, CANCELLED), Holder(2)], CONFLICT),
@@ -62,6 +72,27 @@ def test_only_accepted_rows_hold_the_key_for_later_ones():
 def test_cancellation_lets_only_a_later_send_replace_its_message(cancellation, timer_ms, expected):
     stored = Holder(1, timer_ms=timer_ms, is_stored=True)
     assert list(verdicts_on([SEND, cancellation, SEND], [stored])) == [REPEAT, ACCEPTED, expected]
+
+
+@pytest.mark.parametrize(
+    ("stored", "expected"),
+    [
+        ([], ACCEPTED),
+        ([HOLD, Holder(1, CANCELLED, is_stored=True)], ACCEPTED),
+        ([Holder(1, timer_ms=50, is_stored=True)], ACCEPTED),
+        ([Holder(2, is_stored=True, is_open=True)], ACCEPTED),
+        ([Holder(1, is_stored=True)], REPEAT),
+        ([Holder(2, is_stored=True)], CONFLICT),
+    ],
+)
+def test_row_of_the_same_input_replaces_a_message_unless_it_is_consumed(stored, expected):
+    assert list(verdicts_on([Cancellation(), PUT], stored)) == [ACCEPTED, expected]
+
+
+def test_send_from_before_a_request_stays_cancelled_in_any_order():
+    earlier, later = SEND._replace(sent_ms=9), SEND._replace(sent_ms=11)
+    rows = [Cancellation(sent_ms=10), earlier, earlier, later]
+    assert list(verdicts_on(rows, [])) == [ACCEPTED, STORED_CANCELLED, REPEAT, ACCEPTED]
 
 
 @pytest.mark.parametrize("window", ["0s", "30", "-1d", "", "9" * 30 + "d"])

@@ -251,7 +251,12 @@ def test_rerun_revives_no_cancelled_message(billing):
     billing.put(*rows, dispatch=True)
     assert billing.store.cancel("T", ["a", "b", "c"], now_ms=START_MS).cancelled == 3
     assert billing.put(*rows) == (0, 3, 0)
-    assert billing.put(row("a", "corrected", delay_ms=HOUR_MS)) == (1, 0, 0)
+    assert billing.put(row("c", "changed", delay_ms=HOUR_MS)) == (1, 0, 0)
+    assert billing.put({"topic": "T", "cancel_unique_key": "a"}, row("a", "corrected", delay_ms=HOUR_MS)) == (
+        1,
+        0,
+        0,
+    )
     assert billing.store.send("T", "b", unique_key="b", delay="1h", now_ms=START_MS).appended == 1
     assert billing.put(*rows) == (0, 3, 0)
     billing.store.deliver(now_ms=START_MS + 2 * HOUR_MS)
