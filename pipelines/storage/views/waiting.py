@@ -1,5 +1,6 @@
 """Views of pending messages: `scheduled_messages` and `half_messages`."""
 
+from commitlake.pipelines.storage.encodings.cancel_claims import CANCEL, IS_CANCELLATION_SQL
 from commitlake.pipelines.storage.rocketmq.cancel_bounds import bound_sql
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, TRANSACTION_BITS
 from commitlake.pipelines.storage.rocketmq.imported import (
@@ -8,7 +9,13 @@ from commitlake.pipelines.storage.rocketmq.imported import (
     SCHEDULE_WATERMARK_SQL,
     ImportWatermark,
 )
-from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, OP_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
+from commitlake.pipelines.storage.rocketmq.names import (
+    HALF_TOPIC,
+    OP_TOPIC,
+    RETRY_PREFIX,
+    SCHEDULE_TOPIC,
+    TIMER_TOPIC,
+)
 from commitlake.pipelines.storage.rocketmq.setting_parsers import UNIT_MS
 from commitlake.pipelines.storage.rocketmq.settings import DEFAULT_DELAY_LEVELS
 from commitlake.pipelines.storage.rocketmq.times import timestamp_sql
@@ -20,12 +27,12 @@ _REAL_QUEUE = """
 """
 
 
-def property_sql(name: str) -> str:
-    """Return SQL that extracts one property from the raw `log.properties` string, or NULL if it is absent."""
+def property_sql(name: str, row: str = "log") -> str:
+    """Return SQL that extracts one property from a row's raw `properties` string, or NULL if it is absent."""
     # A pattern that starts with a literal is several times faster than one that backtracks to the last entry.
     pattern = f"concat(chr(2), '{name}', chr(1), '([^', chr(2), ']+)')"
-    value = f"try_element_at(regexp_extract_all(concat(chr(2), log.properties), {pattern}, 1), -1)"
-    return f"IF(contains(log.properties, concat('{name}', chr(1))), {value}, NULL)"
+    value = f"try_element_at(regexp_extract_all(concat(chr(2), {row}.properties), {pattern}), -1)"
+    return f"IF(contains({row}.properties, '{name}'), {value}, NULL)"
 
 
 _CANCELS, _UNIQUE_KEY = property_sql("TIMER_DEL_UNIQKEY"), property_sql("UNIQ_KEY")
@@ -59,21 +66,29 @@ def is_returned_sql(real_topic: str, unique_key: str, physical_offset: str, due_
 DELAY_LEVELS_SQL = f"""coalesce(
         (SELECT max(value) FROM {{store_settings}} AS setting WHERE name = 'messageDelayLevel'), '{DEFAULT_DELAY_LEVELS}')"""
 _UNIT_MS = f"CASE right(delay, 1) {' '.join(f'WHEN {unit!r} THEN {ms}L' for unit, ms in UNIT_MS.items())} END"
-# A level list's `due_ms` ends its current level, and TIMING-LIST has the later ones. Like `deliver`, this caps a level at
-# the highest configured one and ignores an invalid list.
-_LATER_LEVELS_MS = f"""aggregate(
+
+
+def later_levels_sql(levels: str) -> str:
+    """Return SQL for the milliseconds of the levels in a TIMING-LIST, given the array `delay_levels`.
+
+    A level list's `due_ms` ends its current level, and TIMING-LIST has the later ones. Like `deliver`, this caps a level
+    at the highest configured one and ignores an invalid list.
+    """
+    return f"""coalesce(aggregate(
         transform(
-            filter(split(properties['TIMING-LIST'], ','), word -> trim(word) <> ''),
+            filter(split({levels}, ','), word -> trim(word) <> ''),
             word -> IF(try_cast(word AS INT) > 0,
                        get(delay_levels, least(try_cast(word AS INT), size(delay_levels)) - 1), NULL)),
-        0L, (total, delay) -> total + try_cast(left(delay, length(delay) - 1) AS BIGINT) * {_UNIT_MS})"""
-FINAL_DUE_MS_SQL = (
-    f"try_add(due_ms, IF(parked.topic = '{SCHEDULE_TOPIC}', coalesce({_LATER_LEVELS_MS}, 0L), 0L))"
-)
+        0L, (total, delay) -> total + try_cast(left(delay, length(delay) - 1) AS BIGINT) * {_UNIT_MS}), 0L)"""
+
+
+_LATER_LEVELS_MS = later_levels_sql("properties['TIMING-LIST']")
+_FINAL_DUE_MS = f"try_add(due_ms, IF(parked.topic = '{SCHEDULE_TOPIC}', {_LATER_LEVELS_MS}, 0L))"
 
 # An imported message is no longer pending if the broker had processed its offset, it reappeared in its topic once due, or
 # the timer appended it again. A cancellation applies within its time slot (by bare key before RocketMQ 5.3.2) and below
 # its bound, and is never delivered itself. A delayed message addressed to the half topic is dropped when due.
+# This store's own cancellation records end a message if they are for every group, or for the group whose retry it is.
 # Each kind of cancellation has its own join. Under an OR, Spark would join by slot alone, and compare all pairs in a slot.
 SCHEDULED_MESSAGES = View(
     "scheduled_messages",
@@ -82,12 +97,19 @@ SCHEDULED_MESSAGES = View(
     f"""
 SELECT /*+ MERGE(settled, cancel, bare_cancel, back, rolled) */
     IF(parked.topic = '{SCHEDULE_TOPIC}', 'schedule', 'timer') AS kind,
-    {timestamp_sql(FINAL_DUE_MS_SQL)} AS due_time,
+    {timestamp_sql(_FINAL_DUE_MS)} AS due_time,
     {_REAL_QUEUE.strip()}
     parked.* EXCEPT (delay_levels)
 FROM (SELECT message.*, split(trim({DELAY_LEVELS_SQL}), ' ') AS delay_levels FROM {{messages}} AS message) AS parked
-LEFT ANTI JOIN (SELECT source_offset FROM {{commitlog}} AS log WHERE claim = 'settle') AS settled
-    ON settled.source_offset = parked.physical_offset
+LEFT ANTI JOIN (
+    SELECT coalesce(origin_offset, source_offset) AS origin, source_offset, claim
+    FROM {{commitlog}} AS log
+    WHERE claim = 'settle' OR {IS_CANCELLATION_SQL}
+) AS settled
+    ON settled.origin = coalesce(parked.origin_offset, parked.physical_offset) AND CASE settled.claim
+        WHEN 'settle' THEN settled.source_offset = parked.physical_offset
+        WHEN '{CANCEL}' THEN true
+        ELSE concat('{RETRY_PREFIX}', substring(settled.claim, {len(CANCEL) + 2})) = properties['REAL_TOPIC'] END
 LEFT ANTI JOIN (
     SELECT {_CANCELS} AS cancels, due_ms AS slot, {bound_sql(_UNIQUE_KEY)} AS bound
     FROM {{commitlog}} AS log

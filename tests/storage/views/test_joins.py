@@ -65,6 +65,6 @@ def test_scheduled_messages_are_not_joined_by_due_time_alone(spark: SparkSession
         ["back_key", "back_topic"],
         ["cancels", "slot"],
         ["cancels", "slot"],
+        ["origin"],
         ["rolled_born", "rolled_key", "rolled_topic", "slot"],
-        ["source_offset"],
     ]

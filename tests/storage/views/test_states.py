@@ -94,10 +94,22 @@ def skip(reason: str, at: int = 0, generation: int = 0) -> dict:
 def changes(*steps: tuple[str, int, int], topic: str = "T#", **columns) -> list[dict]:
     """Return a queue's history, given each row's `cause`, `read_to` and `next_offset`. The last has generation -1."""
     return [
-        {"topic": topic, "queue_id": 0, "sequence": at, "generation": at - len(steps), **columns}
+        {
+            "topic": topic,
+            "queue_id": 0,
+            "client_id": "",
+            "sequence": at,
+            "generation": at - len(steps),
+            **columns,
+        }
         | {"cause": cause, "read_from": steps[at - 1][2] if at else 0, "read_to": end, "next_offset": start}
         for at, (cause, end, start) in enumerate(steps)
     ]
+
+
+def ahead(offset: int, **more) -> dict:
+    row = {"topic": "T#", "queue_id": 0, "client_id": "", "generation": 0}
+    return row | {"queue_offset": offset, "bits": 1 << offset % 64, **more}
 
 
 ONLY_A = {"expression_type": "TAG", "expression": "a"}
@@ -135,6 +147,7 @@ CASES = {
     "redriven": case([{}, DEAD, REDRIVEN], "redriven"),
     "redrive read": case([{}, DEAD, RETRY | REDRIVEN], "consumed", 1, retries_read=2),
     "redriven elsewhere": case([{}, DEAD, REDRIVEN | {"topic": "Manual"}], "redriven"),
+    "two dead letters, one redrive": case([{}, DEAD, DEAD, RETRY | REDRIVEN], "consumed", 1, retries_read=2),
     "dead again": case([{}, DEAD, REDRIVEN, DEAD], "dead_lettered", 2, read=2),
     "dropped": case([{}], "dropped", 1, failures=failure("dropped")),
     "oversized": case([{}], "dead_lettered", 1, failures=failure("oversized")),
@@ -164,6 +177,9 @@ CASES = {
     "cancelled and passed": case([{}, FOR_ALL], "cancelled", skips=skip("cancelled")),
     "cancelled delay": case([DELAYED, UNPARKED, FOR_ALL], "cancelled"),
     "cancelled delay in one group": case([DELAYED, FOR_GROUP], "cancelled"),
+    "cancelled, still parked": case([DELAYED, FOR_ALL], "cancelled"),
+    "cancelled before its backoff": case([{}, FOR_GROUP, BACKOFF], "cancelled", 1),
+    "backoff cancelled in another group": case([{}, BACKOFF, FOR_OTHER], "retrying", 1, DUE_MS),
     "cancelled transaction": case([PREPARED, FOR_ALL], "cancelled"),
     "cancelled backoff": case([{}, BACKOFF, UNPARKED, FOR_GROUP], "cancelled", 1),
     "cancelled before its retry": case([{}, FOR_ALL, BACKOFF, RETRY], "cancelled", 1),
@@ -175,6 +191,11 @@ CASES = {
     "only a cancellation": Case([FOR_ALL | DELETED], []),
     "imported cancellation record": Case(imported(FOR_ALL), []),
     "imported, cancelled here": case([*imported(TIMED, {}), FOR_ALL | {"origin_offset": 1}], "cancelled", read=0),
+    "finished ahead": case([{"queue_offset": 70}], "consumed", 1, finished_ahead=[ahead(5), ahead(70)]),
+    "overtaken": case([{"queue_offset": 70}], "waiting", finished_ahead=[ahead(6), ahead(71)]),
+    "finished before a reset": case([{}], "waiting", read=0, finished_ahead=ahead(0, generation=-1)),
+    "finished by one client": case([{}], "waiting", read={"a": 0, "b": 0}, finished_ahead=ahead(0, client_id="a")),
+    "finished ahead, then cancelled": case([{}, FOR_ALL], "consumed", 1, read=0, finished_ahead=ahead(0)),
     "too old": case([{}], "skipped", skips=skip("too_old")),
     "replaced ahead of the offset": case([{}], "skipped", read=0, skips=skip("replaced")),
     "skipped by another group": case([{}], "consumed", 1, skips=skip("too_old") | {"group": "other"}),
@@ -191,7 +212,7 @@ CASES = {
     "read before a reset": case([{}], "consumed", 1, offset_history=changes(("reset", 1, 0), ("reset", 0, 1))),
     "skipped before a reset": case([{}], "skipped", skips=skip("too_old", 0, -1), offset_history=changes(("reset", 1, 1))),
     "filter narrowed": case([{}], "consumed", 1, subscriptions=subscribed("TAG", "a"),
-                            offset_history=changes(("filter", 1, 1))),
+                            offset_history=changes(("filter", 1, 1), **ONLY_A | {"expression": "*"})),
     "filter widened": case([{}], "filtered_out", offset_history=changes(("filter", 1, 1), **ONLY_A)),
     "imported delivery": case(imported(TIMED, {}), "consumed", 1),
     "imported, delivered here": case([*imported(TIMED), {}], "consumed", 1),
@@ -266,7 +287,7 @@ def table_rows(each: Case) -> dict[str, list[dict]]:
 
 
 @pytest.fixture(scope="module")
-def states(spark) -> dict[str, list]:
+def views(spark) -> ViewReader:
     tables = defaultdict(list, floors=list(FLOORS.items()))
     for number, each in enumerate(CASES.values()):
         for name, rows in table_rows(each).items():
@@ -276,8 +297,13 @@ def states(spark) -> dict[str, list]:
         def read(self, table):
             return frame_of(spark, tables[table.name], table.columns)
 
+    return ViewReader(Tables())
+
+
+@pytest.fixture(scope="module")
+def states(views) -> dict[str, list]:
     found, names = defaultdict(list), list(CASES)
-    for row in ViewReader(Tables()).evaluate(STATE_FACTS).orderBy("physical_offset").collect():
+    for row in views.evaluate(STATE_FACTS).orderBy("physical_offset").collect():
         found[names[row.physical_offset // 1_000 - 1]].append(row)
     return found
 
@@ -294,23 +320,31 @@ def test_state_follows_from_the_records(states, name):
 @pytest.mark.parametrize(
     ("name", "facts"),
     [
-        ("unread", (True, 0, 0, None)),
-        ("no group", (True, 0, 0, None)),
-        ("read", (False, 0, 0, None)),
-        ("rolled", (True, 1, 0, 1)),
-        ("backoff", (True, 1, 0, 1)),
-        ("retry unread", (True, 2, 0, None)),
-        ("dead", (True, 3, 0, None)),
-        ("dropped", (True, 0, 0, None)),
-        ("imported retry", (False, 2, 2, None)),
-        ("cancelled delay", (False, 0, 0, None)),
-        ("cancelled delay in one group", (False, 0, 0, 0)),
+        ("unread", (True, 0, None)),
+        ("no group", (True, 0, None)),
+        ("read", (False, 0, None)),
+        ("rolled", (True, 0, 1)),
+        ("backoff", (True, 0, 1)),
+        ("retry unread", (True, 0, None)),
+        ("dead", (True, 0, None)),
+        ("dropped", (True, 0, None)),
+        ("imported retry", (False, 2, None)),
+        ("cancelled delay", (False, 0, None)),
+        ("cancelled delay in one group", (False, 0, 0)),
     ],
 )
 def test_facts_name_the_record_to_act_on(states, name, facts):
     [row] = states[name]
-    offsets = (row.record_offset, row.record_origin, row.parked_offset)
+    offsets = (row.record_origin, row.parked_offset)
     assert (row.is_open, *(each and each - row.physical_offset for each in offsets)) == facts
+
+
+def test_cancelled_messages_are_not_scheduled(views):
+    names = list(CASES)
+    rows = views.frame("scheduled_messages").select("physical_offset").collect()
+    listed = {names[offset // 1_000 - 1] for (offset,) in rows}
+    assert {"delayed", "backoff", "backoff cancelled in another group"} <= listed
+    assert {name for name in listed if name.startswith("cancelled")} == {"cancelled delay in one group"}
 
 
 def test_properties_are_those_of_the_first_record(states):
