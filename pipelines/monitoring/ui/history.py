@@ -31,11 +31,13 @@ class MessageHistory:
     Attributes:
         records: Its log records, in log order.
         failures: Its rows of the `failures` table.
+        skips: Its rows of the `skips` table.
         statuses: Its state by consumer group. The only key is None if no group reads it.
     """
 
     records: Sequence[LogRecord]
     failures: Sequence[Row] = ()
+    skips: Sequence[Row] = ()
     statuses: Mapping[str | None, Status] = field(default_factory=dict)
 
     @property

@@ -10,6 +10,7 @@ from pyspark.sql import Row
 from commitlake.pipelines.storage.rocketmq.cancel_bounds import bound_of
 from commitlake.pipelines.storage.rocketmq.imported import is_import_id
 from commitlake.pipelines.storage.rocketmq.names import (
+    CANCELLATION_TOPIC,
     DEAD_LETTER_PREFIX,
     HALF_TOPIC,
     HOLDING_TOPICS,
@@ -156,12 +157,13 @@ class LogRecord:
 
     @property
     def is_cancellation(self) -> bool:
+        """Whether this is RocketMQ's cancellation of a timer, which names it by its key rather than its origin."""
         return self.topic == TIMER_TOPIC and CANCELS in self.properties
 
     @property
     def is_control(self) -> bool:
         """Whether this is a cancellation or a transaction marker, which refers to a message instead of holding one."""
-        return self.is_cancellation or self.topic == OP_TOPIC
+        return self.is_cancellation or self.topic in (OP_TOPIC, CANCELLATION_TOPIC)
 
     def controls(self, record: LogRecord) -> bool:
         """Return whether this record cancels the timed message `record`, or ends the imported half message `record`."""

@@ -23,7 +23,7 @@ from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.rocketmq.redaction import is_erased
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.histories import CANCELS
-from commitlake.schemas import ARCHIVE_POSITIONS, COMMITLOG, FAILURES
+from commitlake.schemas import ARCHIVE_POSITIONS, COMMITLOG, FAILURES, SKIPS, Table
 
 # The most rows that one query collects. The newest are kept, because they decide a message's state.
 MAX_RELATED_ROWS = 10_000
@@ -39,11 +39,16 @@ def read_histories(
     known += _written_by_brokers(snapshot, positions, known)
     known += newest_records(snapshot.read(COMMITLOG).where(_is_related(known)), positions, MAX_RELATED_ROWS)
     known += _broker_markers(snapshot, positions, known)
-    failures = _failures(snapshot, {record.origin for record in known})
+    origins = {record.origin for record in known}
+    failures = _newest_rows(snapshot, FAILURES, origins, "failed_ms")
+    skips = _newest_rows(snapshot, SKIPS, origins, "skipped_ms")
     histories = []
     for message in group_by_message(known):
-        origins = {record.origin for record in message}
-        histories.append(MessageHistory(message, [row for row in failures if row.origin_offset in origins]))
+        own = {record.origin for record in message}
+        own_failures = [row for row in failures if row.origin_offset in own]
+        histories.append(
+            MessageHistory(message, own_failures, [row for row in skips if row.origin_offset in own])
+        )
     histories = with_statuses(snapshot, histories)
     by_offset = {record.physical_offset: history for history in histories for record in history.records}
     return {record.physical_offset: by_offset[record.physical_offset] for record in records}
@@ -142,11 +147,12 @@ def _broker_markers(
     ]
 
 
-def _failures(snapshot: Snapshot, origins: Collection[int]) -> list[Row]:
-    if snapshot.is_empty(FAILURES):
+def _newest_rows(snapshot: Snapshot, table: Table, origins: Collection[int], time_column: str) -> list[Row]:
+    """Collect the failures or skips of some messages."""
+    if snapshot.is_empty(table):
         return []
-    failures = snapshot.read(FAILURES).where(is_among("origin_offset", origins))
-    return failures.orderBy(F.desc("failed_ms")).limit(MAX_RELATED_ROWS).collect()
+    rows = snapshot.read(table).where(is_among("origin_offset", origins))
+    return rows.orderBy(F.desc(time_column)).limit(MAX_RELATED_ROWS).collect()
 
 
 def _in_timer_slots(records: Iterable[LogRecord]) -> Column:

@@ -14,12 +14,12 @@ from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.engine.spark_internals.jvm import per_application
 from commitlake.pipelines.engine.spark_internals.prepared import PreparedQuery
 from commitlake.pipelines.formatting import plural
-from commitlake.pipelines.messaging.consume.subscriptions.stored import SQL92, Selection, read_subscriptions
+from commitlake.pipelines.messaging.consume.subscriptions.stored import SQL92, Selection, Subscription
 from commitlake.pipelines.monitoring.ui.history import MessageHistory, Status
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import ViewReader, tables_under
 from commitlake.pipelines.storage.views.states import MESSAGE_STATES, State, message_states_sql
-from commitlake.schemas import COMMITLOG, FAILURES
+from commitlake.schemas import COMMITLOG, FAILURES, OFFSET_HISTORY, SKIPS, SUBSCRIPTIONS
 
 # The view has no row for such a group.
 NOT_SUBSCRIBED = "not_subscribed"
@@ -31,33 +31,39 @@ LABELS: Mapping[str, str] = {
 }
 EXPLANATIONS: Mapping[str, str] = {
     State.SCHEDULED: "The producer delayed this message. Consumers see it once it is due and has been delivered.",
-    State.CANCELLED: "This delayed message was withdrawn before its delivery. No consumer will see it.",
+    State.CANCELLED: "This message was cancelled. A group in which it is cancelled starts no further call for it.",
     State.OPEN_TRANSACTION: "The producer has not committed or rolled back this message, so consumers cannot see it yet.",
     State.ROLLED_BACK: "The producer rolled back this message's transaction. No consumer will see it.",
     State.DISCARDED: "The producer never ended this message's transaction, despite repeated checks. No consumer saw it.",
     State.STORED: "The message is in the log, and no consumer group in this store reads its topic.",
     State.WAITING: "The message is in its topic, and a consumer group has not reached it yet.",
     State.FILTERED: "A consumer group subscribes to this topic with a filter that does not select this message.",
-    State.SKIPPED: "A consumer group went past this message without calling its listener.",
-    MARKER: "This record is not a message. It cancels a scheduled message or ends a transaction.",
+    State.SKIPPED: "A consumer group left this message or its retry out, instead of calling its listener.",
+    MARKER: "This record is not a message. It cancels a message or ends a transaction.",
     NOT_SUBSCRIBED: "The group has neither a subscription nor an offset for this message's topic.",
-    State.CONSUMED: "A consumer group has read past this message, and has no retry of it pending.",
+    State.CONSUMED: "A consumer group has processed this message successfully.",
     State.RETRYING: "A consumer failed on this message. Its group will receive it again.",
     State.DEAD_LETTERED: "A consumer failed on this message and stopped retrying. Fix the cause, then redrive it.",
     State.REDRIVEN: "The message was appended again for another attempt.",
-    State.DROPPED: "A consumer failed on this message, and its group has retries disabled.",
+    State.DROPPED: "A consumer failed on this message, and its group broadcasts or has retries disabled.",
     State.ERASED: "The body, keys and properties were overwritten on request. No reader returns this message.",
     State.EXPIRED: "The topic's retention time has passed, so the body, keys and properties were overwritten.",
     State.UNKNOWN: "The store has not recorded enough to tell what has become of this message.",
 }
-# The states of a message that no group has received. They are the same in all groups.
+# The states of a message that no group has received. They are the same in all groups in which it is not cancelled.
 _GROUPLESS = (
-    State.ERASED, State.SCHEDULED, State.CANCELLED, State.OPEN_TRANSACTION, State.ROLLED_BACK, State.DISCARDED, State.STORED,
-)  # fmt: skip
-# The other states, by how much attention they need, each with the preposition that introduces its groups.
+    State.ERASED,
+    State.SCHEDULED,
+    State.OPEN_TRANSACTION,
+    State.ROLLED_BACK,
+    State.DISCARDED,
+    State.STORED,
+)
+# The states in which groups can differ, by how much attention they need, each with the preposition for its groups.
 _BY_ATTENTION: Mapping[str, str] = {
     State.DEAD_LETTERED: "in", State.RETRYING: "in", State.DROPPED: "in", State.REDRIVEN: "for", State.WAITING: "for",
-    State.UNKNOWN: "for", State.SKIPPED: "by", State.CONSUMED: "by", State.EXPIRED: "for", State.FILTERED: "by",
+    State.SCHEDULED: "for", State.OPEN_TRANSACTION: "for", State.UNKNOWN: "for", State.CONSUMED: "by",
+    State.SKIPPED: "by", State.CANCELLED: "for", State.EXPIRED: "for", State.FILTERED: "by",
 }  # fmt: skip
 _AWAITED = (State.SCHEDULED, State.WAITING, State.RETRYING, State.REDRIVEN)
 _WITH_SQL92 = replace(MESSAGE_STATES, text=message_states_sql("rejected_by"))
@@ -70,12 +76,19 @@ def read_states(snapshot: Snapshot, topics: Collection[str] | None) -> DataFrame
 
 
 def _with_rejections(snapshot: Snapshot, log: DataFrame, topics: Collection[str] | None) -> DataFrame:
-    """Apply the SQL92 filters to log rows. Class filters are user code, which a search never runs."""
-    rejections = (
-        F.when(~Selection(each).of_row(), F.lit(each.expression))
-        for each in read_subscriptions(snapshot)
-        if each.expression_type == SQL92 and (topics is None or each.topic in topics)
+    """Apply the current and former SQL92 filters to log rows. Class filters are user code, which a search never runs."""
+    sources = (
+        (SUBSCRIPTIONS, "expression"),
+        (OFFSET_HISTORY, "expression"),
+        (OFFSET_HISTORY, "next_expression"),
     )
+    filters = {
+        row[column]: Subscription(row.group, row.topic, SQL92, row[column])
+        for table, column in sources
+        for row in snapshot.rows(table)
+        if row[f"{column}_type"] == SQL92 and (topics is None or row.topic in topics)
+    }
+    rejections = (F.when(~Selection(each).of_row(), F.lit(text)) for text, each in filters.items())
     return log.withColumn("rejected_by", F.array(*rejections).cast("array<string>"))
 
 
@@ -96,6 +109,7 @@ def with_statuses(snapshot: Snapshot, histories: Sequence[MessageHistory]) -> li
     records = {record.physical_offset: record for history in histories for record in history.records}
     own = {
         COMMITLOG.name: [record.as_row() for record in records.values()],
+        SKIPS.name: [row.asDict() for history in histories for row in history.skips],
         FAILURES.name: [row.asDict() for history in histories for row in history.failures],
     }
     # The other tables are small, and the driver has most of them already.
@@ -129,7 +143,8 @@ def message_status(history: MessageHistory, wanted: str | None = None) -> Status
 def group_statuses(history: MessageHistory) -> dict[str, Status]:
     """Return the message's state in each group that can read it or has failed on it, sorted by group."""
     named = {group: status for group, status in history.statuses.items() if group is not None}
-    return {group: named[group] for group in sorted(named) if named[group].state not in _GROUPLESS}
+    is_groupless = all(status.state in _GROUPLESS for status in named.values())
+    return {} if is_groupless else dict(sorted(named.items()))
 
 
 def awaiting_groups(history: MessageHistory) -> list[str]:

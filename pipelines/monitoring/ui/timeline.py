@@ -1,4 +1,4 @@
-"""Describe a message's log records and consumer failures as a list of events. Runs no Spark job."""
+"""Describe a message's log records, failures and skips as a list of events. Runs no Spark job."""
 
 import re
 from collections.abc import Sequence
@@ -9,9 +9,12 @@ from pyspark.sql import Row
 from commitlake.pipelines.formatting import moment
 from commitlake.pipelines.monitoring.ui.history import MessageHistory
 from commitlake.pipelines.monitoring.ui.records import DELAY_TOPICS, LogRecord
+from commitlake.pipelines.storage.encodings.cancel_claims import CANCEL
+from commitlake.pipelines.storage.encodings.skip_reasons import SkipReason
 from commitlake.pipelines.storage.log.park import LEVEL_LIST
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, TRANSACTION_BITS
 from commitlake.pipelines.storage.rocketmq.names import (
+    CANCELLATION_TOPIC,
     DISCARD_TOPIC,
     HALF_TOPIC,
     OP_TOPIC,
@@ -43,6 +46,11 @@ _OUTCOME_TEXTS = {
     "dropped": "; dropped without a retry",
     OVERSIZED: "; too large to retry, so it is listed as a dead letter",
 }
+_SKIP_TEXTS = {
+    SkipReason.CANCELLED: "it was cancelled",
+    SkipReason.TOO_OLD: "it was too old",
+    SkipReason.REPLACED: "a newer message had replaced it",
+}
 
 
 @dataclass(frozen=True)
@@ -68,12 +76,14 @@ class TimelineEvent:
 def timeline(
     history: MessageHistory, delay_levels_ms: Sequence[int] = (), erasure: Row | None = None
 ) -> list[TimelineEvent]:
-    """Merge a message's records, failures and row of `erasures` into events, oldest first."""
+    """Merge a message's records, failures, skips and row of `erasures` into events, oldest first."""
     events: list[tuple[tuple[int, int, int], TimelineEvent]] = []
     previous: dict[str | None, LogRecord] = {}  # by group
     for record in history.records:
         if record.topic == OP_TOPIC and record.purpose == "commit":
             continue  # a commit appends this marker in addition to the message
+        if record.topic == CANCELLATION_TOPIC and record.claim == "settle":
+            continue  # a cancellation appends this record too if the message is parked
         kind = record.purpose or _infer_kind(record, previous.get(record.group))
         event = _record_event(record, kind, delay_levels_ms)
         events.append(((event.time_ms, record.physical_offset, 0), event))
@@ -81,6 +91,7 @@ def timeline(
             previous[record.group] = record
     # Within one millisecond, a failure directly follows the record that failed.
     events += [((each.failed_ms, each.source_offset, 1), _failure_event(each)) for each in history.failures]
+    events += [((each.skipped_ms, each.source_offset, 1), _skip_event(each)) for each in history.skips]
     ordered = [event for _, event in sorted(events, key=lambda pair: pair[0])]
     if erasure is not None:
         ordered.append(TimelineEvent(erasure.requested_ms, "Erased", f"for the reason “{erasure.reason}”"))
@@ -88,6 +99,8 @@ def timeline(
 
 
 def _record_event(record: LogRecord, kind: str, delay_levels_ms: Sequence[int]) -> TimelineEvent:
+    if record.topic == CANCELLATION_TOPIC:
+        return _cancellation_event(record)
     title, template = _RECORD_TEXTS.get(kind, _RECORD_TEXTS["put"])
     destination = f"topic {record.target}" if record.group is None else f"group {record.group}"
     if kind == "deliver" and record.group is not None:  # its listener may be called much later
@@ -140,6 +153,20 @@ def _infer_kind(record: LogRecord, previous: LogRecord | None) -> str:
     if record.group is not None or previous_topic in DELAY_TOPICS:
         return "deliver"
     return "commit" if record.sys_flag & TRANSACTION_BITS == COMMITTED else "put"
+
+
+def _cancellation_event(record: LogRecord) -> TimelineEvent:
+    if record.claim is None:  # an export keeps no lineage
+        scope = "for a message of another store"
+    else:
+        scope = "for every group" if record.claim == CANCEL else f"for group {record.claim.partition(':')[2]}"
+    return TimelineEvent(record.store_timestamp, "Cancellation requested", scope, record.physical_offset)
+
+
+def _skip_event(skip: Row) -> TimelineEvent:
+    client = f", client {skip.client_id}" if skip.client_id else ""
+    description = f"by group {skip.group}{client}, because {_SKIP_TEXTS[skip.reason]}"
+    return TimelineEvent(skip.skipped_ms, "Left out", description)
 
 
 def _failure_event(failure: Row) -> TimelineEvent:

@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 import pytest
+from pyspark.sql import Row
 
 from commitlake.pipelines.monitoring.ui.history import MessageHistory, Status, group_by_message
 from commitlake.pipelines.monitoring.ui.states import (
@@ -14,9 +15,12 @@ from commitlake.pipelines.monitoring.ui.states import (
     message_status,
     status_in_group,
 )
+from commitlake.pipelines.monitoring.ui.timeline import timeline
+from commitlake.pipelines.storage.rocketmq.names import CANCELLATION_TOPIC
 from commitlake.pipelines.storage.rocketmq.redaction import ERASED_MARK
 from commitlake.pipelines.storage.views.states import State
 from tests.monitoring.ui.sample_records import (
+    BACKOFF,
     BROKER_MARKER,
     CANCEL,
     DEAD,
@@ -34,6 +38,13 @@ from tests.monitoring.ui.sample_records import (
 pytestmark = pytest.mark.quick
 
 ERASED = {"sys_flag": ERASED_MARK, "UNIQ_KEY": ""}
+FOR_ALL = {
+    "topic": CANCELLATION_TOPIC,
+    "UNIQ_KEY": "",
+    "origin_offset": 0,
+    "purpose": "cancel",
+    "claim": "cancel",
+}
 ARCHIVED = {"append_id": "archive 0A 1 0 0 broker-a"}
 
 
@@ -58,6 +69,7 @@ ARCHIVED = {"append_id": "archive 0A 1 0 0 broker-a"}
             [[0, 1], [2]],
         ),
         ([IMPORTED | PREPARED | {"UNIQ_KEY": ""}, IMPORTED | {"UNIQ_KEY": "", "sys_flag": 8}], [[0, 1]]),
+        ([{}, {}, FOR_ALL], [[0, 2], [1]]),
         ([TIMED, CANCEL, TIMED], [[0, 1], [1, 2]]),
         ([TIMED, CANCEL | {"due_ms": 1}], [[0], [1]]),
         ([TIMED, CANCEL | {"TIMER_DEL_UNIQKEY": "u"}], [[0], [1]]),
@@ -87,8 +99,25 @@ def test_badge_is_a_state_of_the_view(state):
     assert message_status(having(g=Status(state))).state == state
 
 
-def test_record_without_a_message_has_no_state_of_the_view():
-    assert message_status(MessageHistory(records(CANCEL))).state == MARKER
+@pytest.mark.parametrize("cancellation", [CANCEL, FOR_ALL])
+def test_record_without_a_message_has_no_state_of_the_view(cancellation):
+    assert message_status(MessageHistory(records(cancellation))).state == MARKER
+
+
+def test_cancellation_in_one_group_leaves_the_others_scheduled():
+    history = having(g=Status(State.CANCELLED), h=Status(State.SCHEDULED, due_ms=DUE_MS))
+    assert message_status(history) == Status(State.SCHEDULED, "for h", DUE_MS)
+    assert group_statuses(history) == history.statuses
+
+
+def test_timeline_has_cancellations_and_skips():
+    history = local({}, BACKOFF, FOR_ALL | {"claim": "settle"}, FOR_ALL | {"claim": "cancel:g"}, FOR_ALL)
+    skip = Row(group="h", client_id="", source_offset=0, reason="cancelled", skipped_ms=DUE_MS)
+    assert [(each.title, each.description) for each in timeline(replace(history, skips=[skip]))[2:]] == [
+        ("Cancellation requested", "for group g"),
+        ("Cancellation requested", "for every group"),
+        ("Left out", "by group h, because it was cancelled"),
+    ]
 
 
 def test_state_that_was_searched_for_decides():
