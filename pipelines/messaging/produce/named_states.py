@@ -85,8 +85,9 @@ def named_states(
     )
     records = _named_records(snapshot, names).where(origin < end_offset)
     messages = records.groupBy("name", origin).agg(F.bool_and(is_timer).alias("is_timer"))
+    origins: np.ndarray | None = None
     if isinstance(names, DataFrame):
-        messages, origins = scratch.kept(messages), None
+        messages = scratch.kept(messages)
     else:
         found = messages.toArrow().combine_chunks()
         messages = spark.createDataFrame(found)

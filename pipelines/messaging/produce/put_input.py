@@ -343,7 +343,8 @@ def append_cancellations(
     Returns:
         The cancellations with those other messages, and the end offset of the records, or None if none was needed.
     """
-    start_offset, end_offset = read_log_offsets(cancellations.snapshot).next_offset, None
+    start_offset = read_log_offsets(cancellations.snapshot).next_offset
+    end_offset: int | None = None
     if (records := cancellations.records()) is not None:
         counts = _put_records(context, records)
         start_offset, end_offset = counts.first_offset or start_offset, counts.next_offset
