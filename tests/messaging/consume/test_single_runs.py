@@ -5,6 +5,8 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
 
 from commitlake import Store
 from commitlake.pipelines.messaging.consume.fetching import pacing
@@ -219,3 +221,15 @@ def test_trace_has_the_start_and_duration_of_each_call(group, delivery):
     costs = sorted(row.cost_ms for row in rows if row.trace_type == "SubAfter")
     assert starts == pytest.approx([at for _, at in group.calls()], abs=0.2)
     assert costs[0] < 400 <= costs[1] < 800 <= costs[2]
+
+
+def test_messages_of_a_dataframe_listener_share_the_times_of_its_call(group):
+    def listen(messages: DataFrame):
+        time.sleep(0.3)
+        return messages.selectExpr("physical_offset", "'CONSUME_SUCCESS' AS status")
+
+    group.put(BODIES[:3])
+    group.store.consume(group="g", topic="T", listener=listen, trace=True, now_ms=START_MS)
+    ends = group.store.message_traces.where("trace_type = 'SubAfter'")
+    ((end_ms, cost_ms, count),) = ends.groupBy(F.unix_millis("trace_time"), "cost_ms").count().collect()
+    assert (end_ms - cost_ms, cost_ms >= 300, count) == (START_MS, True, 3)
