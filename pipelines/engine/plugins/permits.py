@@ -60,20 +60,28 @@ def granting_permits(host: str, bind_host: str, seconds_left: Callable[[], float
 
 
 class Permit:
-    """A task's permission to start calls. Without an address, it never ends. Once it has ended, it is not renewed."""
+    """A task's permission to start calls. Without an address, it never ends. An end that it has reported is final.
+
+    Attributes:
+        was_answered: The driver can be reached.
+    """
 
     def __init__(self, address: PermitAddress | None = None) -> None:
         self._address = address
         self._ask_at = -math.inf
+        self.was_answered = False
         self._ends_at = math.inf if address is None else monotonic() + UNANSWERED_SECONDS
 
     def seconds_left(self) -> float:
         """Return for how long calls may start before this must be called again; zero or less if they may not."""
-        if self._address is not None and self._ask_at <= (now := monotonic()) < self._ends_at:
+        if self._address is not None and self._ask_at <= (now := monotonic()):
             with suppress(OSError):
                 self._ends_at = now + _ask(self._address)
+                self.was_answered = True
             self._ask_at = monotonic() + ASK_SECONDS
-        return min(self._ends_at - monotonic(), ASK_SECONDS)
+        if (seconds := self._ends_at - monotonic()) <= 0:
+            self._address = None
+        return min(seconds, ASK_SECONDS)
 
 
 def _ask(driver: PermitAddress) -> float:

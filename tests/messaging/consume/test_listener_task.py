@@ -298,3 +298,12 @@ def test_task_that_gets_no_answer_makes_calls_for_a_short_time(monkeypatch: pyte
     with granting_permits("127.0.0.1", "127.0.0.1", lambda: 60) as driver:
         outcome = deliver(lambda _: time.sleep(0.5) or OK, driver=replace(driver, token=b"of another job"))
     assert 0 < outcome.delivered.num_rows == sum(offsets(outcome)) <= 3
+
+
+def test_permit_that_lapses_unnoticed_is_renewed_but_a_reported_end_is_final() -> None:
+    with granting_permits("127.0.0.1", "127.0.0.1", iter([0.3, 60, 0, 60]).__next__) as driver:
+        permit, is_valid = permits.Permit(driver), []
+        for _ in range(4):
+            is_valid.append(permit.seconds_left() > 0)
+            time.sleep(0.4)
+    assert is_valid == [True, True, False, False]

@@ -78,15 +78,18 @@ class _CallScheduler:
         isolated = 0
         # Sort row numbers rather than rows, to avoid copying bodies.
         order = pc.sort_indices(batch, [(name, "ascending") for name in POSITIONS.names]).to_numpy()
-        while (self._at_least or time.monotonic() < self._deadline) and len(rows := self._left(batch, order)):
-            suspects = self._call(
-                batch, rows, self._options.batch_size, self._options.threads, self._deadline
-            )
+        size, threads, permit = self._options.batch_size, self._options.threads, self._permit
+        while (self._at_least or time.monotonic() < self._deadline) and len(
+            rows := self._left(batch, order, permit)
+        ):
+            suspects = self._call(batch, rows, size, threads, self._deadline, permit)
             self._at_least = 0
-            # One at a time, to find the message that ended the process.
-            while len(suspects := self._left(batch, suspects)):
+            # One at a time, to find the message that ended the process. A task that cannot reach the driver would
+            # run out of time for that in every batch.
+            for_suspects = permit if permit.was_answered else Permit()
+            while len(suspects := self._left(batch, suspects, for_suspects)):
                 before = is_delivered.sum()
-                self._call(batch, suspects, 1, 1, math.inf)
+                self._call(batch, suspects, 1, 1, math.inf, for_suspects)
                 isolated += int(is_delivered.sum() - before)
         positions = pa.table([batch.column(name) for name in POSITIONS.names], schema=POSITIONS)
         rest = positions.filter(~is_delivered).sort_by("queue_offset")
@@ -94,9 +97,9 @@ class _CallScheduler:
         called, seconds = BatchOutcome.combine(self._outcomes), [time.monotonic() - began]
         return replace(called, pending=rest.take(first_per_queue), task_seconds=seconds, isolated=isolated)
 
-    def _left(self, batch: pa.RecordBatch, rows: np.ndarray) -> np.ndarray:
+    def _left(self, batch: pa.RecordBatch, rows: np.ndarray, permit: Permit) -> np.ndarray:
         """Select the rows that are neither delivered nor in a blocked queue, unless the permit has ended."""
-        if self._permit.seconds_left() <= 0:
+        if permit.seconds_left() <= 0:
             return rows[:0]
         rows = rows[~self._is_delivered[rows]]
         if not self._suspended:
@@ -104,14 +107,14 @@ class _CallScheduler:
         return rows[~np.isin(batch.column("queue").to_numpy()[rows], list(self._suspended))]
 
     def _call(
-        self, batch: pa.RecordBatch, rows: np.ndarray, size: int, threads: int, stop_at: float
+        self, batch: pa.RecordBatch, rows: np.ndarray, size: int, threads: int, stop_at: float, permit: Permit
     ) -> np.ndarray:
         """Call the listener for some rows, `size` at a time, and record the outcome. Return the suspect rows."""
         task = self._task
         # If the messages arrive unsorted, stopping would leave gaps, and a kill would repeat the calls beyond them.
         is_sorted = task.stop_time == math.inf and not task.shares_queues
         plan = replace(CallPlan.of(task.source, self._options, batch, rows, size), stops_if_invalid=is_sorted)
-        results = task.listener.run(plan.series(threads, stop_at, self._at_least), self._permit)
+        results = task.listener.run(plan.series(threads, stop_at, self._at_least), permit)
         finished = FinishedCalls.of(plan, results, results.states != NOT_CALLED)
         self._is_delivered[finished.rows] = True
         self._outcomes.append(finished.outcome)
