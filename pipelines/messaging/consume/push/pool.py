@@ -23,7 +23,7 @@ from commitlake.pipelines.messaging.consume.listeners.finished_calls import MAX_
 from commitlake.pipelines.messaging.consume.push.buffer import BufferLimits, CallSpeed
 from commitlake.pipelines.messaging.consume.push.call_gate import GATE
 from commitlake.pipelines.messaging.consume.push.key_order import await_same_keys, share_keys
-from commitlake.pipelines.messaging.consume.push.process_choice import Capacity, ProcessLoad, assign
+from commitlake.pipelines.messaging.consume.push.portions import Portion, choose_portion
 from commitlake.pipelines.messaging.consume.push.suspects import Suspects
 from commitlake.pipelines.messaging.consume.push.work import (
     BufferedQueue,
@@ -39,13 +39,6 @@ from commitlake.pipelines.messaging.consume.push.work import (
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.skipping.clearance import Clearance
 from commitlake.pipelines.messaging.consume.status import RETRY_LATER
-
-# A process takes messages for about this long, but at most this many.
-CHUNK_SECONDS, MAX_CHUNK_MESSAGES = 0.25, 20_000
-# A process keeps its messages for this long, although another one is free.
-RECALL_SECONDS = 0.15
-# The limit while chunks are recorded, because their messages are called one at a time if the job is killed.
-MAX_RECORDED_MESSAGES = 2_000
 
 
 class MessagePool:
@@ -425,7 +418,23 @@ class MessagePool:
     def take(self, process: int, states: Sequence[ProcessState]) -> Chunk | None:
         """Take one process's part of the assignment, given the state of every process."""
         with self._lock:
-            if (chunk := self._take(process, states)) is not None:
+            portion = choose_portion(
+                process,
+                states,
+                self._takeable(),
+                self._settings.options,
+                self._pace(1),
+                is_recorded=self._is_recorded,
+                is_winding_down=self.is_winding_down,
+            )
+            if portion.is_alone:
+                GATE.reserve()
+            # Recalled messages would stay uncalled if no call may be taken any more.
+            if time.monotonic() < self._calls_until and not self.is_winding_down:
+                for each in portion.recalled:
+                    each.stop()
+            chunk = self._chunk_of(portion) if portion.messages else None
+            if chunk is not None:
                 self.notify()  # the other processes' parts may have changed
             return chunk
 
@@ -540,41 +549,6 @@ class MessagePool:
             ):
                 yield each
 
-    def _take(self, process: int, states: Sequence[ProcessState]) -> Chunk | None:
-        options, ready = self._settings.options, sorted(self._takeable(), key=lambda each: each.served_at)
-        loads = [
-            ProcessLoad(sum(chunk.demand for chunk in each.chunks), each.accepts_more, each.is_advancing)
-            for each in states
-        ]
-        is_idle = states[process].accepts_more and not states[process].chunks
-        if isolated := next((each for each in ready if each.is_isolated), None):
-            GATE.reserve()
-            return self._chunk_of({isolated: 1}, are_suspects=True, is_alone=True) if is_idle else None
-        most = MAX_RECORDED_MESSAGES if self._is_recorded else MAX_CHUNK_MESSAGES
-        if suspects := [each for each in ready if each.buffer.has_suspects]:
-            ready = [each for each in ready if not each.buffer.has_suspects]
-            if is_idle:
-                return self._chunk_of(dict.fromkeys(suspects, most), are_suspects=True)
-        size = options.batch_size
-        waiting = [
-            math.ceil(each.buffer.waiting_below(each.limit(self.is_winding_down)) / size) for each in ready
-        ]
-        pace = self._pace(1)
-        series_calls = math.ceil(max(min(pace * CHUNK_SECONDS, most) / size, options.threads))
-        assignment = assign(loads, waiting, Capacity(options.threads, options.is_serial, series_calls))
-        # Recalled messages would stay uncalled if no call may be taken any more.
-        if (now := time.monotonic()) < self._calls_until and not self.is_winding_down:
-            for chunk in (chunk for index in assignment.recalled for chunk in states[index].chunks):
-                # A fast listener ends its series sooner than the messages could move to another process.
-                if now - chunk.taken_at >= RECALL_SECONDS:
-                    chunk.stop()
-        if (own := assignment.calls.get(process)) is None:
-            return None
-        taken = self._chunk_of({ready[index]: calls * size for index, calls in own.items()})
-        if taken is not None:
-            taken.is_early = loads[process].demand >= options.threads
-        return taken
-
     def _note_calls(self, messages: int, seconds: float) -> None:
         """Learn the listener's pace from calls that have ended, and ask for a pull if they have made room."""
         self._speed.add(messages, seconds, self._settings.options.threads)
@@ -589,16 +563,15 @@ class MessagePool:
     def _count_error_chars(self) -> None:
         self._error_chars = sum(error_chars(each.buffer.progress.failed) for each in self._queues.values())
 
-    def _chunk_of(
-        self, messages: Mapping[BufferedQueue, int], are_suspects: bool = False, is_alone: bool = False
-    ) -> Chunk | None:
+    def _chunk_of(self, portion: Portion) -> Chunk | None:
         """Take messages from the buffers, unless another call must run alone. The caller leaves the GATE afterwards."""
-        stop_at = min(self.last_start, *(each.held_until() for each in messages))
-        chunk = Chunk(self._settings.options, list(messages), are_suspects, stop_at)
-        if not GATE.enter(chunk, is_alone):
+        queues = list(portion.messages)
+        stop_at = min(self.last_start, *(each.held_until() for each in queues))
+        chunk = Chunk(self._settings.options, queues, portion.are_suspects, stop_at, portion.is_early)
+        if not GATE.enter(chunk, portion.is_alone):
             return None
-        for each, count in messages.items():
-            chunk.take(each, count, each.limit(self.is_winding_down), is_alone)
+        for each, count in portion.messages.items():
+            chunk.take(each, count, each.limit(self.is_winding_down), portion.is_alone)
         self._chunks.add(chunk)
         return chunk
 

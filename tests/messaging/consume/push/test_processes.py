@@ -16,7 +16,7 @@ from commitlake.pipelines.engine.spark_internals.outside_tasks import WorkerStat
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.options import CallOptions
-from commitlake.pipelines.messaging.consume.push import chunk_calls, pool, processes
+from commitlake.pipelines.messaging.consume.push import chunk_calls, portions, processes
 from commitlake.pipelines.messaging.consume.push.buffer import QueueBuffer
 from commitlake.pipelines.messaging.consume.push.listener import ListenerFacts, NamedListener
 from commitlake.pipelines.messaging.consume.push.pool import MessagePool
@@ -334,7 +334,7 @@ def test_idle_process_takes_over_a_queue_that_waits_behind_a_slow_call(group, mo
 
 
 def test_series_is_recalled_only_once_it_has_lasted(group, monkeypatch):
-    monkeypatch.setattr(pool, "RECALL_SECONDS", 3600)
+    monkeypatch.setattr(portions, "RECALL_SECONDS", 3600)
     own = queue_behind_a_slow_call(group, monkeypatch)
     with own.processes._lock:
         [chunk] = own.pool.chunks()
