@@ -148,3 +148,10 @@ def test_delivered_messages_are_excluded_after_a_queue_without_any(spark: SparkS
     rows = spark.range(3).selectExpr("int(id) AS queue", "0L AS queue_offset")
     batch = FetchBatch([QueueRange(queue, 0, 1) for queue in (A, C, D)], rows, 1, POSITIONS.empty_table())
     assert batch.without({A: np.array([0]), D: np.array([0])}).rows.collect() == [(1, 0)]
+
+
+def test_message_that_is_excluded_twice_counts_once(spark: SparkSession) -> None:
+    rows = spark.range(3).selectExpr("0 AS queue", "id AS queue_offset")
+    batch = FetchBatch([QueueRange(A, 0, 3)], rows, 1, POSITIONS.empty_table())
+    batch = batch.without({A: np.array([1])}).without({A: np.array([1, 2])})
+    assert batch.already["queue_offset"].to_pylist() == [1, 2]

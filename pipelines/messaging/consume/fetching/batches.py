@@ -152,6 +152,9 @@ class FetchBatch:
         for index, each in enumerate(self.ranges):
             offsets = delivered.get(each.queue, np.empty(0, np.int64))
             offsets = offsets[(offsets >= each.from_offset) & (offsets < each.to_offset)]
+            if len(offsets) and self.already.num_rows:  # a finished call may have been sent back too
+                known = self.already.filter(pc.field("queue") == index)["queue_offset"].to_numpy()
+                offsets = np.setdiff1d(offsets, known)
             tables.append(pa.table([np.full(len(offsets), index), offsets], schema=POSITIONS))
         excluded = pa.concat_tables(tables)
         if not excluded.num_rows:
