@@ -1,14 +1,18 @@
 """Decide which fetched messages a group leaves out, and record them before any offset can pass them."""
 
 import math
+import time
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 
 import numpy as np
 import pyarrow as pa
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.messaging.consume.fetching.batches import POSITIONS, FetchBatch, QueueRange
+from commitlake.pipelines.messaging.consume.offsets.committed import Offset
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.options import conflict
 from commitlake.pipelines.messaging.consume.queues import Queue
@@ -66,12 +70,13 @@ class Skipper:
         ):
             return SkipDecision({}, Clearance(cancellation_count(snapshot)))
         rows = batch.rows.withColumn("age_start_ms", F.expr(AGE_START_MS_SQL))
-        candidates = rows.select(*CANDIDATE_COLUMNS, *(search_columns() if newest_only else ())).toArrow()
-
-        def replaced(known: pa.Table) -> np.ndarray:
-            return find_replaced(snapshot, self._selection, batch.rows, known)
-
-        return self._decide(snapshot, batch.ranges, candidates, replaced if newest_only else None)
+        if not newest_only:
+            return self._decide(snapshot, batch.ranges, rows.select(*CANDIDATE_COLUMNS).toArrow(), None)
+        began, keys = time.monotonic(), search_columns(self._selection.subscription.topic)
+        candidates = rows.select(*CANDIDATE_COLUMNS, *keys).toArrow()
+        replaced = partial(find_replaced, snapshot, self._selection, batch.rows)
+        decision = self._decide(snapshot, batch.ranges, candidates, replaced)
+        return replace(decision, clearance=decision.clearance.after_search(snapshot, began))
 
     def decide_pulled(self, ranges: Sequence[QueueRange], candidates: Callable[[], pa.Table]) -> SkipDecision:
         """Decide about messages that the driver has, in a group without `newest_only`. See CANDIDATE_COLUMNS."""
@@ -97,7 +102,9 @@ class Skipper:
         origins = origins_of(candidates).to_numpy()
         generations = np.array([each.generation for each in ranges], np.int64)[queues]
         too_old_ms = ages_from + float(run.options.max_age_ms or math.inf)
-        is_skipped = run.skips.are_recorded(snapshot, offsets, generations)
+        is_recorded = run.skips.are_recorded(snapshot, offsets, generations)
+        # Other readers go back without a new generation, so a recorded skip would bind them for ever.
+        is_skipped = is_recorded & self._offsets.follows_store
         reasons = np.full(len(offsets), None, object)
 
         def apply(reason: SkipReason, applies: np.ndarray) -> None:
@@ -114,13 +121,22 @@ class Skipper:
             "generation": generations,
             "reason": reasons,
         }
-        if (is_new := reasons.astype(bool)).any():
-            self._record(pa.table({name: values[is_new] for name, values in new.items()}), now_ms)
+        is_new = is_skipped & ~is_recorded
+        if is_new.any() and (is_unread := is_new & (queue_offsets >= self._read_to(ranges)[queues])).any():
+            self._record(pa.table({name: values[is_unread] for name, values in new.items()}), now_ms)
+        run.tally.add_skips(Counter(reasons[is_new].tolist()))
         by_queue = {
             ranges[index].queue: queue_offsets[is_skipped & (queues == index)]
             for index in np.unique(queues[is_skipped]).tolist()
         }
         return SkipDecision(by_queue, Clearance(cancellations, too_old_ms[~is_skipped].min(initial=math.inf)))
+
+    def _read_to(self, ranges: Sequence[QueueRange]) -> np.ndarray:
+        """Return the offset up to which each range repeats the group's reads, whose states a replay must not change."""
+        offsets, committed = self._offsets, dict[Queue, Offset]()
+        if offsets.client.start.ignores_offsets:
+            committed |= offsets.locate(self._run.context.store.snapshot()).committed
+        return np.array([committed.get(each.queue, Offset(0)).next_offset for each in ranges], np.int64)
 
     def _record(self, skipped: pa.Table, now_ms: int) -> None:
         run = self._run
@@ -133,6 +149,3 @@ class Skipper:
 
         run.skips.has_any = True
         run.context.commit(plan)
-        run.tally.add_skips(
-            {each["values"]: each["counts"] for each in skipped["reason"].value_counts().to_pylist()}
-        )

@@ -14,10 +14,10 @@ from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.batch_outcome import ConsumeCounts
+from commitlake.pipelines.messaging.consume.fetching.pacing import WATCH_SECONDS
 from commitlake.pipelines.messaging.consume.fetching.tail import CycleTail, LogTail
 from commitlake.pipelines.messaging.consume.long_running import LongRunningConsumer, snapshot_for_polls
 from commitlake.pipelines.messaging.consume.offsets.shared import SharedCommits
-from commitlake.pipelines.messaging.consume.push.push_delivery import WATCH_SECONDS
 from commitlake.pipelines.messaging.consume.result import ConsumeResult
 from commitlake.pipelines.messaging.consume.run import PollLimits
 from commitlake.pipelines.messaging.consume.statistics import CallStatistics
@@ -262,12 +262,12 @@ class Groups:
                 return
 
     def _watch_between_rounds(self, has_ended: threading.Event) -> None:
-        """Apply changes in the store to the buffered messages, however long the interval or a round is."""
-        while self._schedule.every is not None and not has_ended.wait(WATCH_SECONDS):
+        """Apply changes in the store to the buffered messages, however long the interval, a round or a pull is."""
+        while not has_ended.wait(WATCH_SECONDS):
             busy = [each.consumer for each in self._members if each.consumer.delivery.is_busy]
             if busy and time.monotonic() - self._watched_at >= _UNWATCHED_SECONDS:
                 with suppress(Exception):  # the next round reports a store that cannot be read
-                    snapshot = snapshot_for_polls(self._context.store)
+                    snapshot = self._context.store.snapshot()
                     for consumer in busy:
                         consumer.drop_outdated(snapshot)
 

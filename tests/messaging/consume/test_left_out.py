@@ -1,11 +1,13 @@
 """Cancelled, too old and replaced messages, in Spark tasks, in the group's own processes and for DataFrame listeners."""
 
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from commitlake import BadInput, Store
 from commitlake.pipelines.messaging.consume.skipping import clearance
+from commitlake.pipelines.messaging.consume.skipping.newer import key_hash
 from tests.harness import START_MS
 from tests.messaging.consume import test_flow_control
 from tests.storage.log.test_cancelled import cancel_records
@@ -101,6 +103,28 @@ def test_skipped_messages_do_not_count_towards_a_limit(group):
     assert len(group.skips()) == 4
 
 
+def test_single_cycle_obeys_a_cancellation_and_still_reaches_its_limit(group):
+    (file := group.directory / "consumers.toml").write_text(
+        f'[groups.g]\ntopic = "T"\nlistener = "{group.module}:slowly"\nmax_messages = 3'
+    )
+    group.put("abcde")
+    group.set(fail="A")
+
+    def cancel_during_the_first_call():
+        try:
+            group.await_calls("a")
+            group.cancel(START_MS, b=None)
+            time.sleep(5)
+        finally:
+            group.set()
+
+    with ThreadPoolExecutor(1) as thread:
+        cancelling = thread.submit(cancel_during_the_first_call)
+        result = group.store.run_cycle(consumers=str(file), maintain=False, now_ms=START_MS).consumers["g"]
+        cancelling.result()
+    assert (result.consumed, result.cancelled, group.called()) == (3, 1, "cd")
+
+
 def test_running_consumer_drops_a_cancelled_message_from_its_buffer(group):
     group.put("abc")
     group.set(fail="A")
@@ -172,6 +196,22 @@ def test_skip_is_final_until_a_reset(group):
     assert [row.state for row in group.store.message_states.collect()] == ["consumed"] * 2
 
 
+def test_replay_leaves_the_states_of_consumed_messages(group):
+    group.put("a")
+    group.run(START_MS)
+    result = group.run(START_MS + HOUR_MS, read_from="memory", max_age="1h")
+    assert (result.skipped, group.called(), group.skips()) == (1, "a", [])
+
+
+def test_reset_of_an_offsets_file_ends_a_skip(group):
+    file, later_ms = str(group.directory / "offsets.json"), START_MS + HOUR_MS
+    client = {"model": "broadcasting", "client_id": "one", "offsets_file": file}
+    group.put("a")
+    assert group.run(later_ms, max_age="1h", **client).skipped == 1
+    group.store.reset_offsets(group="g", topic="T", to_offset=0, offsets_file=file, now_ms=later_ms)
+    assert (group.run(later_ms, **client).consumed, group.called()) == (1, "a")
+
+
 @DELIVERIES
 def test_only_the_newest_of_a_set_of_keys_is_called(group, delivery):
     options = {"newest_only": True, "filter": "wanted", "retry_delays": "1s"}
@@ -220,6 +260,27 @@ def test_calls_for_the_same_keys_do_not_overlap(group):
     assert (group.called(), group.skips()) == ("d", [("c", "replaced")])
 
 
+def test_message_that_is_replaced_during_a_hold_is_not_called(group, monkeypatch):
+    monkeypatch.setattr(clearance, "RECHECK_SECONDS", 0)
+    monkeypatch.setattr(clearance, "RECHECK_FACTOR", 0)
+    group.send(START_MS, a={}, b={"keys": "x", "queue_id": 1})
+    group.set(busy="a")
+    instance = group.start(f"{group.module}:listen", now_ms=START_MS, newest_only=True)
+    assert (instance.poll().held_until_ms, group.called()) == (test_flow_control.LATER_MS, "a")
+    group.send(START_MS, c={"keys": "x", "queue_id": 1})
+    group.set()
+    instance.run.fixed_now_ms = test_flow_control.LATER_MS
+    instance.poll()
+    assert (group.called(), group.skips()) == ("ac", [("b", "replaced")])
+
+
+def test_same_keys_in_two_topics_have_different_hashes(spark):
+    rows = spark.createDataFrame([("KEYS\x01x\x02",), ("",)], "properties string")
+    keyed, keyless = rows.select(key_hash("properties", "T"), key_hash("properties", "U")).collect()
+    assert keyed[0] != keyed[1]
+    assert tuple(keyless) == (None, None)
+
+
 def test_second_consumer_takes_no_queue_while_the_first_has_one(group):
     group.put("a")
     first = group.start(f"{group.module}:listen", now_ms=START_MS, newest_only=True)
@@ -238,6 +299,15 @@ def test_failed_broadcast_is_dropped(group):
         "dropped",
         "consumed",
     ]
+
+
+def test_failed_broadcast_is_recorded_whatever_the_generation_of_clustering_mode(group):
+    group.put("a")
+    group.set(fail="a")
+    group.store.create_group("g")
+    group.store.reset_offsets(group="g", topic="T", to_offset=0, now_ms=START_MS)
+    assert group.run(START_MS, model="broadcasting", client_id="one").dropped == 1
+    assert [row.outcome for row in table_rows(group.store, "failures")] == ["dropped"]
 
 
 def test_invalid_options(group):

@@ -94,6 +94,11 @@ class OffsetTracker:
         return self._file is None
 
     @property
+    def follows_store(self) -> bool:
+        """False if the client can go back without a new generation: by a reset of its file, or by ignoring its offsets."""
+        return self.is_in_store and not self.client.start.ignores_offsets
+
+    @property
     def truncations(self) -> KnownTruncations:
         """The truncations of the log before the last `start`."""
         assert self._truncations is not None, "start() has read them"
@@ -270,9 +275,7 @@ class OffsetTracker:
             self.finished = self._nothing_finished()  # other messages may have their offsets now
 
     def _nothing_finished(self) -> FinishedAhead:
-        # The reset of a file begins no generation, so it could not void the stored offsets.
-        is_shared = self.is_in_store and not self.client.start.ignores_offsets
-        return FinishedAhead(self._group, self._client_id, is_shared)
+        return FinishedAhead(self._group, self._client_id, self.follows_store)
 
     def _store_finished(self, adds: bool) -> None:
         if self.finished.may_write(adds):

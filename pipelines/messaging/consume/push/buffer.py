@@ -88,6 +88,7 @@ class QueueBuffer:
         self.progress = Progress()
         self.is_blocked = self.is_draining = False
         self._called_to = offset
+        self._dropped_messages = self._dropped_bytes = 0
         # Each batch is sorted by offset, and each list by the batches' first offsets.
         self._waiting: list[pa.RecordBatch] = []
         self._suspects: list[pa.RecordBatch] = []
@@ -230,6 +231,7 @@ class QueueBuffer:
         if epoch == self.epoch:
             self._insert(self._suspects if are_suspects else self._waiting, rows)
         else:
+            self._count(rows, 1)  # as dropped
             self.rewind(_first_offset(rows))
 
     def rewind(self, offset: int | None = None) -> None:
@@ -238,8 +240,17 @@ class QueueBuffer:
         self.pulled_to = first if offset is None else min(first, offset)
         self._waiting = []
         self._suspects = []
+        if not self.is_blocked:
+            self._dropped_messages += self.waiting_messages
+            self._dropped_bytes += self._waiting_bytes
         self.waiting_messages = self._waiting_bytes = 0
         self.epoch += 1
+
+    def take_dropped(self) -> tuple[int, int]:
+        """Return the number and the bytes of the messages that were dropped since the last call, except by a failure."""
+        dropped = self._dropped_messages, self._dropped_bytes
+        self._dropped_messages = self._dropped_bytes = 0
+        return dropped
 
     def begin_settlement(self) -> tuple[Progress, int]:
         """Take the results so far, and the offset that follows from them."""

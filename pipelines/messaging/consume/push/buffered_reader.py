@@ -283,7 +283,8 @@ class BufferedReader(ClientReader):
             cores = self._run.context.spark.sparkContext.defaultParallelism
             batch = batch.in_tasks(min(batch.size_bytes // _TASK_BYTES, cores))
         batch = self._filtered(batch)
-        keys = [key_hash("stored_properties")] if self._run.options.newest_only else []
+        topic = self._selection.subscription.topic
+        keys = [key_hash("stored_properties", topic)] if self._run.options.newest_only else []
         rows = _by_queue(message_rows(batch).select("*", *keys).toArrow())  # at most `max_bytes` of records
         return {
             each: PulledRange(

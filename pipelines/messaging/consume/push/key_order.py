@@ -1,6 +1,6 @@
 """With `newest_only`, keep the calls for the same keys from overlapping. The buffered rows then have `key_hash`.
 
-Two sets of keys with the same hash only wait for each other.
+Two sets of keys with the same hash only wait for each other. The same keys in two topics are unrelated.
 """
 
 from collections.abc import Iterable, Sequence

@@ -223,6 +223,7 @@ class MessagePool:
             self._settings = settings
             self._on_room = None
             self.discard_others(queues)
+            self.take_dropped()
             return sum(each.buffer.messages for each in queues), sum(
                 each.buffer.size_bytes for each in queues
             )
@@ -236,6 +237,12 @@ class MessagePool:
                 if queue in chunk.queues:
                     chunk.stop()
             self.notify()
+
+    def take_dropped(self) -> tuple[int, int]:
+        """Return the number and the bytes of the messages that were dropped since the last call, to be pulled again."""
+        with self._lock:
+            dropped = [each.buffer.take_dropped() for each in self._queues.values()]
+            return sum(messages for messages, _ in dropped), sum(size_bytes for _, size_bytes in dropped)
 
     def discard(self, queue: BufferedQueue) -> None:
         """Forget a queue. Its running calls continue, but their results move no offset and send nothing back."""

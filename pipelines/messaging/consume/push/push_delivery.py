@@ -189,9 +189,8 @@ class PushDelivery(Delivery):
     ) -> None:
         """Pull the messages that are readable now as the buffers make room."""
         pool, rate = self._pool, run.flow.rate
-        self._drop_skippable(
-            self._context.store.snapshot()
-        )  # nothing has watched the buffers of a held group
+        # Nothing has watched the buffers of a held group.
+        self._drop_skippable(self._context.store.snapshot())
         pool.control_flow(run.flow, None if rate is None else RateLimit(rate, self._rate_file, is_file=True))
         try:
             readers = [
@@ -248,17 +247,12 @@ class PushDelivery(Delivery):
         self._processes.close()
 
     def _drop_skippable(self, snapshot: Snapshot) -> None:
-        """Have a queue's messages pulled again if one of them has been cancelled or has become too old."""
-        now_ms = self._context.now_ms
+        """Have a queue's messages pulled again if one of them may be cancelled, too old or replaced by now."""
         for queue, (clearance, rows) in self._pool.cleared().items():
-            if clearance.expires_at(now_ms) <= time.monotonic() or clearance.is_revoked(
-                snapshot, self._group, rows
-            ):
-                self._pool.renew(queue, clearance, None)
-            else:
-                self._pool.renew(
-                    queue, clearance, replace(clearance, cancellations=cancellation_count(snapshot))
-                )
+            renewed = None
+            if not clearance.is_void(snapshot, self._group, rows, self._context.now_ms):
+                renewed = replace(clearance, cancellations=cancellation_count(snapshot))
+            self._pool.renew(queue, clearance, renewed)
 
     def _finish_calls(self, release_others: Callable[[Collection[Queue]], None]) -> None:
         pool, is_reported = self._pool, False
@@ -281,7 +275,7 @@ class PushDelivery(Delivery):
 
     def _pull_and_wait(self, run: ConsumerRun) -> None:
         pool, pulling = self._pool, list(self._readers)
-        pulled_at = watched_at = settled_at = time.monotonic()
+        pulled_at = settled_at = time.monotonic()
         has_opened = False
         while not pool.has_failed and not run.poll.must_end():
             hungry = [each for each in pulling if each.wants_more()]
@@ -298,6 +292,11 @@ class PushDelivery(Delivery):
             seen = pool.changes
             # Asked first, because a call that ends makes room for a pull.
             is_busy = self.is_busy
+            messages, size_bytes = pool.take_dropped()
+            if messages:  # only calls count towards the run's limits
+                run.taken_messages -= messages
+                run.taken_bytes -= size_bytes
+                pulling = list(self._readers)
             if not any(each.wants_more() for each in pulling):
                 # Calls continue after the poll, which ends in time for the next cycle's messages.
                 left = pulled_at + run.poll.next_in_seconds / 2 - time.monotonic()
@@ -305,10 +304,7 @@ class PushDelivery(Delivery):
                     break
                 if not pool.is_clogged:
                     pool.wait_for_change(seen, min(left, WATCH_SECONDS))
-            if (now := time.monotonic()) - watched_at >= WATCH_SECONDS and run.poll.is_last_poll:
-                self.drop_outdated(self._context.store.snapshot())  # no cycle follows that would do it
-                watched_at = now
-            if now - settled_at >= max(pacing.COMMIT_SECONDS, WATCH_SECONDS) or pool.is_clogged:
+            if time.monotonic() - settled_at >= max(pacing.COMMIT_SECONDS, WATCH_SECONDS) or pool.is_clogged:
                 self.settle(run.poll.next_in_seconds)
                 settled_at = time.monotonic()
         self._expect_not_killed()

@@ -65,7 +65,8 @@ def send_back_failures(
     group = replace(run.group, retry_max_times=run.options.max_reconsume_times)
 
     def current_queues(snapshot: Snapshot) -> list[int]:
-        committed = read_offsets(snapshot, group.group)
+        # The offsets of clustering mode say nothing about a broadcasting client, which schedules no retry anyway.
+        committed = read_offsets(snapshot, group.group) if run.sends_back else {}
         if has_unsubscribed(snapshot, group.group, topic):
             return []
         return [

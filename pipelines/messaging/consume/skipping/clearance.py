@@ -3,7 +3,7 @@
 import math
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -11,12 +11,16 @@ import pyarrow.compute as pc
 from commitlake.pipelines.storage.encodings.cancel_claims import cancel_claim
 from commitlake.pipelines.storage.log.cancelled import cancellation_count
 from commitlake.pipelines.storage.rocketmq.names import CANCELLATION_TOPIC
+from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.row_filter import between, equal_to, one_of
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 
 # A group whose oldest messages keep getting too old has this long for calls before it decides again.
 MIN_SECONDS = 2.0
+# With `newest_only`, buffered messages are compared with a grown log after this long, or else after this many times the
+# duration of their decision, so that the searches leave most of the time to calls.
+RECHECK_SECONDS, RECHECK_FACTOR = 5.0, 10
 
 
 @dataclass(frozen=True)
@@ -27,17 +31,36 @@ class Clearance:
         cancellations: The `cancellation_count` that was checked.
         too_old_ms: When the first of them gets too old.
         granted_at: The `time.monotonic` of the decision.
+        searched_to: With `newest_only`, the log end offset up to which they have no newer message.
+        recheck_at: The `time.monotonic` from which later records must be searched too.
     """
 
     cancellations: int
     too_old_ms: float = math.inf
     granted_at: float = field(default_factory=time.monotonic)
+    searched_to: float = math.inf
+    recheck_at: float = math.inf
 
     def __and__(self, other: Clearance) -> Clearance:
         return Clearance(
             min(self.cancellations, other.cancellations),
             min(self.too_old_ms, other.too_old_ms),
             min(self.granted_at, other.granted_at),
+            min(self.searched_to, other.searched_to),
+            min(self.recheck_at, other.recheck_at),
+        )
+
+    def after_search(self, snapshot: Snapshot, began: float) -> Clearance:
+        """Note a search for newer messages that `began` at a `time.monotonic`."""
+        seconds = max(RECHECK_SECONDS, RECHECK_FACTOR * (self.granted_at - began))
+        return replace(self, searched_to=_log_end(snapshot), recheck_at=self.granted_at + seconds)
+
+    def is_void(self, snapshot: Snapshot, group: str, rows: Sequence[pa.RecordBatch], now_ms: int) -> bool:
+        """Return whether buffered messages need a new decision, for any reason."""
+        return (
+            self.expires_at(now_ms) <= time.monotonic()
+            or (self.recheck_at <= time.monotonic() and self.searched_to < _log_end(snapshot))
+            or self.is_revoked(snapshot, group, rows)
         )
 
     def expires_at(self, now_ms: int) -> float:
@@ -59,6 +82,10 @@ class Clearance:
         return found is None or bool(pc.any(pc.is_in(found["origin_offset"], origins)).as_py())
 
 
-def origins_of(rows: pa.RecordBatch) -> pa.Array:
+def origins_of(rows: pa.RecordBatch | pa.Table) -> pa.Array:
     """Return the offset at which each log row's message was first stored."""
     return pc.coalesce(rows["origin_offset"], rows["physical_offset"])
+
+
+def _log_end(snapshot: Snapshot) -> int:
+    return read_unverified_log_offsets(snapshot).next_offset

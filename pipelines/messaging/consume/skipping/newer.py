@@ -30,16 +30,14 @@ def key_set(properties: str) -> Column:
     return F.nullif(F.array_join(F.sort_array(F.array_distinct(words)), " "), F.lit(""))
 
 
-def key_hash(properties: str) -> Column:
-    """Return the column `key_hash`: a hash of `key_set`, or null without keys."""
-    return F.transform(F.array(key_set(properties)), lambda keys: F.when(keys.isNotNull(), F.xxhash64(keys)))[
-        0
-    ].alias("key_hash")
+def key_hash(properties: str, topic: str) -> Column:
+    """Return the column `key_hash`: a hash of the topic and `key_set`, or null without keys."""
+    return F.transform(F.array(key_set(properties)), lambda keys: _hash(keys, topic))[0].alias("key_hash")
 
 
-def search_columns() -> list[Column]:
+def search_columns(topic: str) -> list[Column]:
     """Select what `find_replaced` needs on the driver."""
-    return [key_hash("properties"), F.expr(_DUE_SQL).alias("due_ms")]
+    return [key_hash("properties", topic), F.expr(_DUE_SQL).alias("due_ms")]
 
 
 def find_replaced(snapshot: Snapshot, selection: Selection, rows: DataFrame, known: pa.Table) -> np.ndarray:
@@ -58,7 +56,7 @@ def find_replaced(snapshot: Snapshot, selection: Selection, rows: DataFrame, kno
     others = snapshot.read(COMMITLOG, later).where(has_content() & has_queue_entry() & selection.of_row())
     hashes = np.unique(known["key_hash"].to_numpy())
     rivals = _ranked(rows, is_fetched=True).union(_ranked(others, is_fetched=False))
-    rivals = rivals.where(F.col("keys").isNotNull() & (search(hashes, F.xxhash64("keys")) >= 0))
+    rivals = rivals.where(F.col("keys").isNotNull() & (search(hashes, _hash(F.col("keys"), own.topic)) >= 0))
     found = _replaced(rivals)
     # The join reads every cancellation, so it is left out unless one of them matters.
     if len(cancelled_among(snapshot, own.group, found["newest"].to_numpy())):
@@ -67,6 +65,10 @@ def find_replaced(snapshot: Snapshot, selection: Selection, rows: DataFrame, kno
         of_group = cancellations.where(F.coalesce(F.col("group") == own.group, F.lit(True)))
         found = _replaced(rivals.join(of_group.hint("merge"), "origin_offset", "left_anti"))
     return found["physical_offset"].to_numpy()
+
+
+def _hash(keys: Column, topic: str) -> Column:
+    return F.when(keys.isNotNull(), F.xxhash64(keys, F.lit(topic)))
 
 
 def _ranked(rows: DataFrame, is_fetched: bool) -> DataFrame:

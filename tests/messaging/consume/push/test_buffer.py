@@ -37,6 +37,15 @@ def test_span_limits_how_far_calls_overtake_a_slow_one():
     assert buffer.next_offset == 20
 
 
+def test_dropped_messages_are_counted_once():
+    buffer = QueueBuffer(0)
+    buffer.add(pulled(range(5)), 5)
+    [taken] = buffer.take("process", 2)
+    buffer.rewind()
+    buffer.give_back("process", taken, epoch=0)
+    assert (buffer.take_dropped(), buffer.take_dropped(), buffer.messages) == ((5, 50), (0, 0), 0)
+
+
 def test_limits_grow_with_the_pace_and_shrink_with_the_queues():
     assert BufferLimits.of(0, 1) == BufferLimits(1_000, 100 * 1024**2)
     assert BufferLimits.of(40_000, 4) == BufferLimits(100_000, 64 * 1024**2)
