@@ -34,7 +34,7 @@ from commitlake.pipelines.storage.views.retries import (
     GROUP_SQL,
     OVERSIZED,
     POP_RETRY_TOPICS_SQL,
-    retry_origin_sql,
+    original_topic_sql,
 )
 from commitlake.pipelines.storage.views.view import View
 from commitlake.pipelines.storage.views.waiting import property_sql
@@ -109,6 +109,13 @@ def _target(event: str) -> str:
     return f"coalesce(IF({event}.kind = 'held', {property_sql('REAL_TOPIC', event)}, NULL), {event}.topic)"
 
 
+def _retried_topic(group: str) -> str:
+    """Like `retry_origin_sql`, but with a struct, whose lookups need far less generated code than a map's."""
+    names = ("RETRY_TOPIC", "DLQ_ORIGIN_TOPIC", "INSTANCE_ID")
+    properties = _struct({name: property_sql(name) for name in names})
+    return bound_to_sql("properties", properties, f"coalesce({original_topic_sql(group)}, topic)")
+
+
 def _floor(name: ImportWatermark | str) -> str:
     key = f"'{name}'" if isinstance(name, ImportWatermark) else name
     return f"coalesce(try_element_at(floors, {key}), 0)"
@@ -143,7 +150,7 @@ _LINKED = f"""
                        WHEN sys_flag & {TRANSACTION_BITS} = {COMMITTED} AND event.is_imported
                            THEN concat('at ', prepared_transaction_offset)
                        ELSE concat('at ', physical_offset) END)) AS link,
-                   IF(owner IS NULL, topic, {retry_origin_sql("owner")}) AS home,
+                   IF(owner IS NULL, topic, {_retried_topic("owner")}) AS home,
                    IF(origin_offset IS NULL AND owner IS NULL AND {property_sql("REAL_TOPIC")} IS NULL,
                       physical_offset, NULL) AS send,
                    IF(owner IS NOT NULL AND event.is_imported, {_FAILED_OFFSET}, NULL) AS failed_offset
@@ -246,7 +253,7 @@ def _decoded_sql(fields: Iterable[str]) -> str:
     decoded = f"""struct({", ".join(f"log.{name}" for name in fields)}, topic AS target, {is_finished} AS is_finished,
         {GROUP_SQL.replace("pop_group", "try_element_at(pop_groups, topic)")} AS owner,
         IF({is_read}, try_element_at(topic_readers, topic), NULL) AS readers,
-        IF(startswith(log.topic, '{RETRY_PREFIX}'), {retry_origin_sql(f"substring(topic, {len(RETRY_PREFIX) + 1})")}, NULL)
+        IF(startswith(log.topic, '{RETRY_PREFIX}'), {_retried_topic(f"substring(topic, {len(RETRY_PREFIX) + 1})")}, NULL)
             AS retried_topic)"""
     return bound_to_sql("topic", _target("log"), decoded)
 

@@ -7,7 +7,7 @@ from commitlake.pipelines.storage.encodings.retry_positions import (
     SURVEYED_TO_SQL,
 )
 from commitlake.pipelines.storage.encodings.waits import ATTEMPTS_SQL
-from commitlake.pipelines.storage.views.histories import last_sql, skip_mark_sql
+from commitlake.pipelines.storage.views.histories import NEW_METHOD, last_sql, skip_mark_sql
 from commitlake.pipelines.storage.views.offset_ranges import (
     RANGES_SQL,
     last_passed_sql,
@@ -54,7 +54,8 @@ def with_passage_sql(rows: str) -> str:
     """
     # A finished call of one broadcasting client says nothing about the others.
     return f"""
-SELECT *, {_SKIP}.reason AS skip_reason, {_PASSED_BY} AS passed_by, NOT ({_IS_BEHIND} OR is_ahead) AS is_unread,
+SELECT joined.*, {_SKIP}.reason AS skip_reason, {_PASSED_BY} AS passed_by,
+       NOT ({_IS_BEHIND} OR is_ahead) AS is_unread,
        IF({_PAST}.selection.type IS NULL, subscribed, coalesce(last_read, last_passed).selection) AS selection
 FROM (
     SELECT message.*, subscribed, failed_in_place, paused_to_ms, offsets.generation,
@@ -79,4 +80,4 @@ FROM (
         SELECT `group` AS reader, topic, queue_id, queue_offset, {ATTEMPTS_SQL} AS failed_in_place, due_ms AS paused_to_ms
         FROM {{in_flight}} AS flight
     ) AS pause ON {_of_queue("pause")} AND pause.queue_offset = {_AT}
-) AS joined"""
+) AS joined {NEW_METHOD}"""

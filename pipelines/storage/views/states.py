@@ -146,11 +146,6 @@ def _newest(condition: str, fields: str = "", events: str = "events") -> str:
     return f"array_max(transform({events}, it -> IF({condition}, struct({selected}), NULL)))"
 
 
-def _states(*, is_cancelled: bool) -> str:
-    states = (State.CANCELLED if is_cancelled and rule.is_open else rule.state for rule in _RULES)
-    return f"array({', '.join(f"'{state}'" for state in states)})"
-
-
 # A held record awaits its delivery or outcome until this store settles it, or its broker has appended the message again.
 # One that a cancellation has settled still counts, because its message has come no further.
 _PENDING = """filter(events, it -> it.kind = 'held' AND it.due_ms IS NOT NULL AND NOT it.is_finished
@@ -171,6 +166,7 @@ _LATEST_FIELDS = """origin topic queue_id queue_offset owner purpose reconsume_t
 _LATER_LEVELS_MS = bound_to_sql(
     "delay_levels", "split(trim(level_setting), ' ')", later_levels_sql(property_sql("TIMING-LIST", "held"))
 )
+_STATES = f"array({', '.join(f"'{rule.state}'" for rule in _RULES)})"
 _IS_OPEN = f"rule IN ({', '.join(str(index) for index, rule in enumerate(_RULES) if rule.is_open)})"
 _FACTS = f""", {_IS_OPEN} AND NOT is_cancelled AS is_open, records,
     coalesce(held.origin, dead.origin, backoff.origin, IF({_IS_DROPPED}, dropped.origin, latest.origin), newest_origin)
@@ -246,7 +242,7 @@ with_timers AS (
 SELECT
     home AS topic,
     `group`,
-    IF(is_cancelled, {_states(is_cancelled=True)}, {_states(is_cancelled=False)})[rule] AS state,
+    IF(is_cancelled AND {_IS_OPEN}, '{State.CANCELLED}', {_STATES}[rule]) AS state,
     unique_key,
     keys,
     tags,
@@ -262,8 +258,8 @@ SELECT
 FROM (
     SELECT *, CASE {" ".join(f"WHEN {rule.condition} THEN {index}" for index, rule in enumerate(_RULES))} END AS rule,
            IF(is_cancelled, NULL, {_by_rule(lambda rule: rule.due_ms, "NULL")}) AS due_ms
-    FROM ({with_passage_sql("with_timers")}) AS passed {NEW_METHOD}
-) AS decided
+    FROM ({with_passage_sql("with_timers")}) AS passed
+) AS decided {NEW_METHOD}
 """)
 
 
