@@ -7,7 +7,7 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.runtime.caching import cached
-from commitlake.pipelines.engine.runtime.query_size import has_one_partition
+from commitlake.pipelines.engine.runtime.query_size import COMPILED, has_one_partition
 from commitlake.pipelines.engine.spark_internals.parser import reads_of_expression
 from commitlake.pipelines.engine.spark_internals.pushed_filters import StandIn, is_deterministic
 from commitlake.pipelines.errors import BadInput
@@ -31,6 +31,10 @@ from commitlake.schemas import CONSUMER_OFFSETS
 # The columns in which the rows of one message can differ, once it has reached its topic.
 _PER_GROUP_COLUMNS = frozenset(("group", "state", "attempts", "due_time", "due_ms", "error", "detail"))
 _MAX_LISTED = 50
+# The view hints its large joins, and needs broadcasts for the others. Adaptive execution would plan it again at each stage.
+_VIEW_SETTINGS = COMPILED | {"spark.sql.adaptive.enabled": "false"}
+# Constraints take long to infer, and serve only to pass a range of offsets across the joins.
+_WHOLE_VIEW_SETTINGS = _VIEW_SETTINGS | {"spark.sql.constraintPropagation.enabled": "false"}
 
 
 @dataclass(frozen=True)
@@ -50,9 +54,7 @@ def cancel_matching(
     snapshot = context.store.snapshot()
     with ExitStack() as cleanup:
         with sql_errors():  # the condition may fail on a value
-            rows = _matching_states(snapshot, where, topic, group)
-            is_small = has_one_partition(rows.sparkSession)
-            rows = cached(cleanup, rows) if is_small else Scratch(context.store, cleanup).kept(rows)
+            rows = _matching_states(snapshot, cleanup, where, topic, group)
             matched, cancellable, too_late = _count_messages(rows)
         warn_of_misses(context, snapshot, where, matched > 0)
         if too_late:
@@ -78,8 +80,10 @@ def expect_group(snapshot: Snapshot, group: str) -> None:
         raise BadInput(f"There is no group {group!r}{hint}", code="GROUP_NOT_FOUND")
 
 
-def _matching_states(snapshot: Snapshot, where: str, topic: str | None, group: str | None) -> DataFrame:
-    """Return the matching rows of the view, with the columns that a cancellation needs."""
+def _matching_states(
+    snapshot: Snapshot, cleanup: ExitStack, where: str, topic: str | None, group: str | None
+) -> DataFrame:
+    """Keep the view's matching rows until `cleanup` is closed, with the columns that a cancellation needs."""
     spark = snapshot.store.spark
     expect_predicate(spark, "--where", where)
     stand_in = StandIn(spark, STATE_COLUMNS)
@@ -94,11 +98,16 @@ def _matching_states(snapshot: Snapshot, where: str, topic: str | None, group: s
     covered = (
         stand_in.condition_in(query.where(options), FIRST_RECORD_COLUMNS) if has_large_log([reader]) else None
     )
-    return (
+    rows = (
         covered_states(spark, reader, covered, with_facts=True)
         .where(options)
         .where(F.expr(where))
         .select("physical_offset", "topic", "group", "state", "is_open", "records", "parked_offset")
+    )
+    if has_one_partition(spark):
+        return cached(cleanup, rows)
+    return Scratch(snapshot.store, cleanup).kept(
+        rows, _WHOLE_VIEW_SETTINGS if covered is None else _VIEW_SETTINGS
     )
 
 

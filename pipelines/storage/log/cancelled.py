@@ -5,6 +5,7 @@ message's retries and redrives, including those that are appended later.
 """
 
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import TypedDict
 
@@ -30,6 +31,7 @@ from commitlake.pipelines.storage.store.log_offsets import read_log_offsets, rea
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.progress import followed_rows, undispatched
 from commitlake.pipelines.storage.store.row_filter import RowFilter, between, starts_with
+from commitlake.pipelines.storage.store.scratch import Scratch
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.answer import limit_plus_one
 from commitlake.schemas import CLAIMS, COMMITLOG
@@ -141,8 +143,10 @@ def cancel_messages(context: JobContext, targets: DataFrame) -> int | None:
             that the record waits for its due time and that no group needs it any more, so it is settled too.
     """
     extremes = F.min("origin_offset"), F.min("source_offset"), F.max("source_offset"), F.bool_or("is_parked")
-    [(first_origin, first_source, last_source, has_parked)] = targets.agg(*extremes).collect()
-    if first_origin is None:
+    [(count, first_origin, first_source, last_source, has_parked)] = targets.agg(
+        F.count("*"), *extremes
+    ).collect()
+    if not count:
         return None
     spans = [(first_origin, last_source)]
 
@@ -159,9 +163,29 @@ def cancel_messages(context: JobContext, targets: DataFrame) -> int | None:
         )
         return records.unionByName(unclaimed(snapshot, settling.distinct(), spans))
 
-    if not commit_cancellations(context, select):
-        return None
-    return read_log_offsets(context.store.snapshot()).next_offset
+    with ExitStack() as cleanup:
+        selection = (
+            select if count <= FEW_COPIES else _selected_once(Scratch(context.store, cleanup), select, spans)
+        )
+        appended = commit_cancellations(context, selection)
+    return read_log_offsets(context.store.snapshot()).next_offset if appended else None
+
+
+def _selected_once(
+    scratch: Scratch, select: Callable[[Snapshot], DataFrame], origins: Sequence[Span]
+) -> Callable[[Snapshot], DataFrame]:
+    """Keep the rows of `select`, which a backlog reads several times, until the log has changed for their messages."""
+    first = scratch.store.snapshot()
+    before, rows = read_log_offsets(first), scratch.kept(select(first))
+    later = between("append_seq", before.append_seq + 1) & RowFilter({"origin_offset": origins})
+
+    def select_again(snapshot: Snapshot) -> DataFrame:
+        is_stale = read_log_offsets(snapshot).min_offset != before.min_offset or snapshot.may_have(
+            COMMITLOG, later
+        )
+        return select(snapshot) if is_stale else rows
+
+    return select_again
 
 
 def _with_retained_sources(snapshot: Snapshot, targets: DataFrame, origins: Span) -> DataFrame:

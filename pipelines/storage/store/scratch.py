@@ -1,6 +1,7 @@
 """Temporary files and Spark settings for joins whose rows must stay on the executors."""
 
 import uuid
+from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
 
@@ -39,10 +40,10 @@ class Scratch:
     store: StoreTables
     cleanup: ExitStack
 
-    def kept(self, rows: DataFrame) -> DataFrame:
-        """Compute rows now, and return a scan of them. Both run `in_bulk`."""
+    def kept(self, rows: DataFrame, settings: Mapping[str, str] = BULK_SETTINGS) -> DataFrame:
+        """Compute rows now, with the settings for large data and these. Return a scan of them that runs `in_bulk`."""
         directory = new_copies_folder(self.store)
         self.cleanup.callback(self.store.remove, directory)
-        in_bulk(rows).write.option("compression", "snappy").parquet(directory)
+        sized(rows, QuerySize.LARGE, settings).write.option("compression", "snappy").parquet(directory)
         spark = session_for(self.store.spark, QuerySize.LARGE, BULK_SETTINGS)
         return spark.read.schema(rows.schema).parquet(directory)
