@@ -5,21 +5,22 @@ copies only the files that were appended since. After any other change on either
 """
 
 import hashlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 
-from pyspark.sql import Column, DataFrame
+from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddAction
 from commitlake.pipelines.replication.replicate.master import Master
 from commitlake.pipelines.storage.store.direct_reads import read_in_scans
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, Write
-from commitlake.pipelines.storage.store.row_filter import EVERY_ROW, RowFilter, between
+from commitlake.pipelines.storage.store.row_filter import EVERY_ROW, RowFilter, between, one_of
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.schemas import ARCHIVE_POSITIONS, CONSUMER_OFFSETS, PUBLISH_POSITIONS, SKIPS, Table
+from commitlake.schemas import ARCHIVE_POSITIONS, COMMITLOG, CONSUMER_OFFSETS, PUBLISH_POSITIONS, SKIPS, Table
 from commitlake.schemas.ingestions import INGESTIONS
 
 # Delta application ids: the master's version of the table, and a hash that shows whether that record still holds.
@@ -44,21 +45,36 @@ def plan_outcomes(snapshot: Snapshot, master: Master, table: Table) -> Plan:
     Rows of later messages are left out, because a failover could give their offsets to different messages.
     """
     wanted = between("source_offset", None, read_unverified_log_offsets(snapshot).next_offset - 1)
-    writes = _synchronize(snapshot, master, table, wanted, partial(_is_own_outcome, snapshot, master, table))
+    writes = _synchronize(snapshot, master, table, wanted, partial(_own_outcomes, snapshot, master, table))
     return Plan(writes, follows_master=master.uri)
 
 
-def _is_own_outcome(snapshot: Snapshot, master: Master, table: Table) -> Column:
-    """Match the rows of consumers that read only on the slave, and the skips that have expired only on the master."""
-    names, offset = [name for name in ("group", "client_id") if name in table.names], F.col("source_offset")
+def _own_outcomes(snapshot: Snapshot, master: Master, table: Table) -> Iterator[DataFrame]:
+    """Yield the skips that only the master has expired, and the rows of queues that a consumer reads only on the slave."""
+    start, masters_start = read_unverified_log_offsets(snapshot).min_offset, master.log_offsets.min_offset
+    # Unlike an old error, a skip cannot quote a message that the master has erased.
+    if table is SKIPS and start < masters_start:
+        yield snapshot.read(table, between("source_offset", start, masters_start - 1))
+        start = masters_start
+    reader = [column for column in ("group", "client_id") if column in table.names]
     own, masters = (
-        {" ".join(row[name] for name in names) for row in each.rows(CONSUMER_OFFSETS)}
+        {
+            (" ".join(row[column] for column in reader), row.topic, row.queue_id)
+            for row in each.rows(CONSUMER_OFFSETS)
+        }
         for each in (snapshot, master.snapshot)
     )
-    is_own = F.concat_ws(" ", *names).isin(*(own - masters))
-    if table is SKIPS:  # unlike an old error, a skip cannot quote a message that the master has erased
-        is_own |= offset < master.log_offsets.min_offset
-    return is_own & (offset >= read_unverified_log_offsets(snapshot).min_offset)
+    if not (local := own - masters):
+        return
+    rows, name = snapshot.read(table, between("source_offset", start)), F.concat_ws(" ", *reader)
+    known = {cursor[0] for cursor in masters}
+    yield rows.where(name.isin(*{cursor[0] for cursor in local} - known))
+    if mixed := [cursor for cursor in local if cursor[0] in known]:  # only the log has a row's queue
+        cursors = frame_of(snapshot.store.spark, mixed, "reader string, topic string, queue_id int")
+        log = snapshot.read(COMMITLOG, one_of("topic", (cursor[1] for cursor in mixed)))
+        read = log.join(F.broadcast(cursors), ["topic", "queue_id"]).select("physical_offset", "reader")
+        is_read = (F.col("source_offset") == F.col("physical_offset")) & (name == F.col("reader"))
+        yield rows.join(read.hint("merge"), is_read, "left_semi")
 
 
 def _synchronize(
@@ -66,12 +82,12 @@ def _synchronize(
     master: Master,
     table: Table,
     wanted: RowFilter,
-    is_kept: Callable[[], Column] = lambda: F.lit(False),
+    kept: Callable[[], Iterable[DataFrame]] = tuple,
 ) -> tuple[Write, ...]:
     """Return the write, if any, that makes the slave's table equal to the wanted rows of the master's.
 
     Args:
-        is_kept: Matches the slave's rows that stay although the master lacks them.
+        kept: Returns the slave's rows that stay if the master has no row with their key.
     """
     # Pin the slave before reading the master afresh, so that a slow run cannot overwrite a concurrent run's newer rows.
     is_empty = snapshot.is_empty(table)
@@ -84,26 +100,27 @@ def _synchronize(
             return ()
         if (rows := _read(source, table, files)) is not None:
             return (_with_source_version(snapshot.append(table, rows), source, version),)
-    return _compared(snapshot, source, table, wanted, is_kept())
+    return _compared(snapshot, source, table, wanted, kept())
 
 
 def _compared(
-    snapshot: Snapshot, source: Snapshot, table: Table, wanted: RowFilter, is_kept: Column
+    snapshot: Snapshot, source: Snapshot, table: Table, wanted: RowFilter, kept: Iterable[DataFrame]
 ) -> tuple[Write, ...]:
     own, theirs, is_wanted = snapshot.read(table), source.read(table), wanted.condition().eqNullSafe(True)
+    keys = theirs.select(*table.key).hint("merge")
+    for part in kept:
+        theirs = theirs.unionByName(part.join(keys, list(table.key), "left_anti"))
     sides = theirs.withColumn("side", is_wanted.cast("int")).unionByName(own.withColumn("side", F.lit(-1)))
     balance = sides.groupBy(*table.names).agg(
         F.sum("side").alias("balance"), F.bool_or(F.col("side") == 0).alias("is_left_out")
     )
     missing, surplus, left_out = balance.agg(
-        F.count_if(F.col("balance") > 0),
-        F.count_if((F.col("balance") < 0) & ~is_kept),
-        F.count_if("is_left_out"),
+        F.count_if(F.col("balance") > 0), F.count_if(F.col("balance") < 0), F.count_if("is_left_out")
     ).collect()[0]
     rows = theirs.where(is_wanted)
     # A surplus follows retention on the master, or a failover.
     write = (
-        snapshot.replace(table, rows.unionByName(own.where(is_kept).exceptAll(rows)))
+        snapshot.replace(table, rows)
         if surplus
         else snapshot.append(table, rows.exceptAll(own) if missing else [])
     )

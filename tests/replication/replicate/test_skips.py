@@ -75,6 +75,20 @@ def test_slave_keeps_rows_that_only_it_needs(pair):
     assert recorded(slave.store)[1] == [history(0, 0, 0, 1, "local")]
 
 
+def test_slave_keeps_the_skips_of_a_topic_that_only_it_serves(pair):
+    master, slave = pair
+    master.put(START_MS, {"topic": "U", "queue_id": 0})
+    in_t, in_u = (row.physical_offset for row in master.rows())
+    commit_offset(master.store, "g", 1)
+    slave.job("replicate", START_MS)
+    append(slave.store, SKIPS, skip(in_t), skip(in_u))
+    append(slave.store, CONSUMER_OFFSETS, ("g", "U", 0, "", 1, 0, START_MS), key="g")
+    append(master.store, SKIPS, skip(in_u, "h"))
+
+    slave.job("replicate", START_MS)
+    assert sorted(slave.store.snapshot().rows(SKIPS)) == [skip(in_u), skip(in_u, "h")]
+
+
 def test_truncation_forgets_reused_offsets(split):
     old, new = split
     offsets = [row.physical_offset for row in old.rows()]
