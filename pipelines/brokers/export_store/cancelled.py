@@ -13,6 +13,7 @@ from commitlake.pipelines.messaging.consume.queues.assignment import retry_topic
 from commitlake.pipelines.reading.query.cancelled import is_cancelled_in, with_cancellations
 from commitlake.pipelines.reading.query.waiting import parking_topics
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
+from commitlake.pipelines.storage.encodings.cancel_claims import IS_CANCELLATION_SQL
 from commitlake.pipelines.storage.encodings.retry_positions import slowest_offsets
 from commitlake.pipelines.storage.log.park import is_parking_topic, target_queue
 from commitlake.pipelines.storage.metadata.deleted_groups import deleted_groups
@@ -35,7 +36,8 @@ _REMEDIES = {
     "unread": "Run each group until it has passed the unread ones; its listener does not get them.",
     "without a group": "Subscribe the group that will read them from the broker, and run it until it has passed them.",
     "parked": "A broker resumes a delay level, or its transactions, at the first pending message, so it repeats the "
-    "parked ones until the messages up to them are delivered, ended or cancelled for all groups.",
+    "parked ones until the messages up to them are delivered, ended or cancelled for all groups. A unique topic's "
+    "timer that was cancelled with --where stays parked until it is due, unless you erase it.",
 }
 
 
@@ -81,9 +83,11 @@ def _revived(snapshot: Snapshot, log: DataFrame, resume: ResumeOffsets) -> DataF
         is_ahead |= (topic == SCHEDULE_TOPIC) & (F.col("queue_id") == level - 1) & (offset >= position)
     if resume.half is not None:
         is_ahead |= (topic == HALF_TOPIC) & (offset >= resume.half)
-    if TIMER_TOPIC in parking_topics(snapshot):  # the timer's files list each pending message
-        pending = ViewReader(snapshot).frame(SCHEDULED_MESSAGES.name).select("physical_offset", "kind")
-        rows = rows.join(pending, "physical_offset", "left")
+    if TIMER_TOPIC in parking_topics(snapshot):
+        # An import knows no cancellations, so it delivers every timer that is not settled.
+        exported = snapshot.read(COMMITLOG).where(f"{IS_CANCELLATION_SQL} IS NOT TRUE")
+        pending = ViewReader(snapshot, {COMMITLOG.name: exported}).frame(SCHEDULED_MESSAGES.name)
+        rows = rows.join(pending.select("physical_offset", "kind"), "physical_offset", "left")
         is_ahead |= F.col("kind") == "timer"
     cause = F.when(is_parked, "parked").when(reader.isNull(), "without a group").otherwise("unread")
     return rows.where(is_ahead).withColumn("cause", cause)

@@ -11,7 +11,7 @@ from commitlake.pipelines.brokers.export_store.rows import MessageSelection, cou
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.storage.encodings.retry_positions import retry_positions
-from commitlake.pipelines.storage.log.cancelled import cancellation_count
+from commitlake.pipelines.storage.log.cancelled import read_cancellations
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.metadata.unique_windows import format_window, unique_windows
 from commitlake.pipelines.storage.rocketmq.names import LIGHT_PREFIX
@@ -151,7 +151,7 @@ def _export_broker_directory(context: JobContext, to: str) -> ExportStoreResult:
             f"{topic} has unread retries of some topics. A broker tracks one offset per queue, so it resumes at the "
             "first of them and also repeats any later retries that the group has consumed for its other topics."
         )
-    if cancellation_count(context.store.snapshot()):
+    if read_cancellations(context.store.snapshot()) is not None:
         context.warn(
             "The exported offsets have passed the cancelled messages. In a broker, or after an import of this export, a "
             "new group, a reset or a redrive would get those that are in a topic."

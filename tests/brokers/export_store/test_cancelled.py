@@ -81,6 +81,13 @@ def test_parked_messages_stay_undelivered(harness, spark, tmp_path):
     )
 
 
+def test_export_refuses_a_cancelled_timer_that_is_not_settled(harness, tmp_path):
+    scenario = harness()
+    scenario.put(START_MS, {"topic": "T", "delay_ms": 3_600_000})
+    cancel_records(scenario.store, START_MS, (0, None))
+    assert refusal(scenario, tmp_path / "broker") == ["1 message of T parked"]
+
+
 def test_export_refuses_a_cancelled_open_transaction(harness, tmp_path):
     scenario = harness()
     scenario.put(START_MS, {"topic": "T", "transaction": True, "producer_group": "p"})
