@@ -6,8 +6,12 @@ import pytest
 
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.maintenance.maintain.compact_log import compact_log
+from commitlake.pipelines.maintenance.recovery.truncation import commit_log_deletion
 from commitlake.pipelines.maintenance.retention.policy import HOUR_MS
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.row_filter import between
 from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.schemas import COMMITLOG
 from tests.harness import START_MS, StoreHarness, apply_retention
 from tests.paths import DATA
 
@@ -31,6 +35,17 @@ def test_rolling_compaction_and_erasure_keep_it(harness):
     one.job("erase", later_ms + 1, "--reason", "request", "--where", "array_contains(keys, 'ann')")
     rows = [(row.purpose, row.first_due_ms, row.body[0]) for row in one.rows()]
     assert rows == [(None, None, 0), ("roll", START_MS, ord("b"))]
+
+
+def test_released_log_is_truncated_within_a_file(spark, tmp_path):
+    shutil.unpack_archive(DATA / "released" / "store-d1cda8d.tar.gz", tmp_path)
+    store = StoreTables(spark, str(tmp_path / "store"))
+    files = store.snapshot().all_files(COMMITLOG)
+    end = max(each.stats["maxValues"]["physical_offset"] for each in files if each.stats["numRecords"] > 1)
+    kept = sorted(store.commitlog.where(f"physical_offset < {end}").select(*COMMITLOG.names).collect())
+
+    commit_log_deletion(store, lambda at: Plan((at.replace(COMMITLOG, [], between("physical_offset", end)),)))
+    assert sorted(store.commitlog.collect()) == kept
 
 
 def test_released_slave_gains_it_from_its_master(spark, commitlake, tmp_path):
