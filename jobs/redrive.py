@@ -34,7 +34,9 @@ def redrive(
     group_only: Annotated[
         bool,
         typer.Option(
-            "--group-only", help="Refuse if --where also matches messages that no group has failed on."
+            "--group-only",
+            help="Refuse if --where also matches messages that no group has failed on. A matched retry that "
+            "its group has consumed goes to that group again.",
         ),
     ] = False,
     to_topic: Annotated[

@@ -7,6 +7,7 @@ from commitlake.pipelines.messaging.consume.fetching.batches import FetchBatch
 from commitlake.pipelines.messaging.consume.offsets.truncations import KnownTruncations
 from commitlake.pipelines.reading.query.cancelled import is_cancelled_in, with_cancellations, with_owner
 from commitlake.pipelines.storage.encodings.skip_reasons import SkipReason
+from commitlake.pipelines.storage.log.cancelled_origins import origins_of
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.row_filter import RowFilter
@@ -26,7 +27,10 @@ def skip_cancelled(
         SKIP_COLUMNS of the group's new and earlier skips around the batch, or None if there can be none.
     """
     snapshot = context.store.snapshot()
-    if (found := with_cancellations(snapshot, unsent)) is None:
+    if (
+        not batch.spans
+        or (found := with_cancellations(snapshot, unsent, origins_of(snapshot, batch.spans))) is None
+    ):
         return None
     is_cancelled = is_cancelled_in(F.lit(group)) | is_cancelled_in(F.col("group"))
     cancelled = with_owner(snapshot, found).where(is_cancelled)

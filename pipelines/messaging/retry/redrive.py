@@ -14,9 +14,9 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.messaging.retry.send_back import with_oversized_marked
+from commitlake.pipelines.reading.query.cancelled import is_cancelled_in, with_cancellations
 from commitlake.pipelines.storage.encodings.cancel_claims import CANCEL
 from commitlake.pipelines.storage.log.backlog import FEW_COPIES, Backlog, Selection, StagedRows
-from commitlake.pipelines.storage.log.cancelled import read_cancellations
 from commitlake.pipelines.storage.log.claims import Span
 from commitlake.pipelines.storage.log.copies import copies_of, plan_copies
 from commitlake.pipelines.storage.log.park import LEVEL_LIST
@@ -81,26 +81,10 @@ def not_redriven(
     return rows.join(earlier, (F.col("origin_offset") == F.col("earlier_origin")) & is_done, "left_anti")
 
 
-def with_cancelled_flag(
-    snapshot: Snapshot, rows: DataFrame, spans: Sequence[Span] = EVERY_ORIGIN
-) -> DataFrame | None:
-    """Add `is_cancelled`: whether a row's message is cancelled in its `group` or in all. None if none can be."""
-    if (cancellations := read_cancellations(snapshot, spans)) is None:
-        return None
-    groups = cancellations.groupBy("origin_offset").agg(
-        F.collect_set(F.coalesce("group", F.lit(""))).alias("gone")
-    )
-    is_cancelled = F.coalesce(F.arrays_overlap("gone", F.array("group", F.lit(""))), F.lit(False))
-    return (
-        rows.join(groups.hint("merge"), "origin_offset", "left")
-        .withColumn("is_cancelled", is_cancelled)
-        .drop("gone")
-    )
-
-
-def without_cancelled(snapshot: Snapshot, rows: DataFrame, spans: Sequence[Span] = EVERY_ORIGIN) -> DataFrame:
-    flagged = with_cancelled_flag(snapshot, rows, spans)
-    return rows if flagged is None else flagged.where("NOT is_cancelled").drop("is_cancelled")
+def without_cancelled(snapshot: Snapshot, rows: DataFrame, spans: Sequence[Span] | None = None) -> DataFrame:
+    """Drop the rows whose message is cancelled in their `group` or in all. Returns `rows` itself if none can be."""
+    found = with_cancellations(snapshot, rows.hint("merge"), spans)
+    return rows if found is None else found.where(~is_cancelled_in(F.col("group"))).drop("cancelled_in")
 
 
 def count_repeats(snapshot: Snapshot, pending: DataFrame, spans: Sequence[Span]) -> int:
@@ -167,9 +151,9 @@ class PendingRedrive(RedriveSelection):
     def choose(self, snapshot: Snapshot) -> DataFrame:
         later, purpose = between("append_seq", self.append_seq + 1), F.lit(REDRIVE)
         rows = not_redriven(snapshot, self.rows, self.spans, later)
-        may_be_cancelled = snapshot.may_have(COMMITLOG, later & starts_with("claim", CANCEL))
-        if may_be_cancelled and (flagged := with_cancelled_flag(snapshot, rows, self.spans)) is not None:
-            rows, purpose = flagged, F.when(~F.col("is_cancelled"), REDRIVE)
+        has_news = snapshot.may_have(COMMITLOG, later & starts_with("claim", CANCEL))
+        if has_news and (found := with_cancellations(snapshot, rows.hint("merge"), self.spans)) is not None:
+            rows, purpose = found, F.when(~is_cancelled_in(F.col("group")), REDRIVE)
         columns = [purpose.alias("purpose")]
         if len(self.claims) > 1:
             rank = F.array_position(F.lit(list(self.claims)), F.col("claim"))

@@ -7,15 +7,15 @@ from pyspark.sql import DataFrame, Window
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.messaging.delay.deliver import DELIVER
-from commitlake.pipelines.messaging.retry.redrive import EVERY_ORIGIN, not_redriven
+from commitlake.pipelines.messaging.retry.redrive import EVERY_ORIGIN, REDRIVE, not_redriven
 from commitlake.pipelines.messaging.retry.redrive_selection import RedriveSource
 from commitlake.pipelines.messaging.retry.send_back import DROPPED
 from commitlake.pipelines.storage.metadata.deleted_groups import deleted_groups
-from commitlake.pipelines.storage.rocketmq.names import DEAD_LETTER_PREFIX
+from commitlake.pipelines.storage.rocketmq.names import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from commitlake.pipelines.storage.store.row_filter import one_of
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.retries import OVERSIZED
-from commitlake.schemas import FAILURES
+from commitlake.schemas import CONSUMER_OFFSETS, FAILURES
 
 # A broker's retries and dead letters have no lineage. They share only these columns with their message's other records.
 _BROKER_LINK = ("original_topic", "unique_key", "body_crc")
@@ -57,6 +57,23 @@ def with_final_failures(source: RedriveSource, matched: DataFrame) -> DataFrame:
     )
 
 
+def read_retries(source: RedriveSource, matched: DataFrame) -> DataFrame:
+    """Keep the matched records of retry topics, unless their message has an unread retry or a matched dead letter there."""
+    offsets = (
+        source.snapshot.read(CONSUMER_OFFSETS)
+        .where("client_id = ''")
+        .select("topic", "queue_id", "next_offset")
+    )
+    unread = (
+        source.messages.where(F.col("topic").startswith(RETRY_PREFIX) & ~F.col("purpose").eqNullSafe(REDRIVE))
+        .join(F.broadcast(offsets), ["topic", "queue_id"], "left")
+        .where("queue_offset >= coalesce(next_offset, 0)")
+    )
+    key = ["origin_offset", "group"]
+    others = matched.where("is_dead").select(*key).union(source.described(unread).select(*key))
+    return matched.where("NOT is_dead AND NOT is_parked").join(others, key, "left_anti")
+
+
 def with_deliveries(source: RedriveSource, matched: DataFrame) -> DataFrame:
     """Replace the matched delayed and half messages by the records with which they have reached their topics, if any."""
     is_held = F.col("is_parked") & F.col("group").isNull()
@@ -78,9 +95,11 @@ def one_per_message(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
 
     A row that has been redriven ranks last. A copy that `--to-topic` has made does not get a copy of its own.
     """
-    is_dead, offset = F.col("is_dead"), F.col("source_offset")
+    is_dead, offset, target = F.col("is_dead"), F.col("source_offset"), F.col("target")
     home = F.min_by("target", offset).over(Window.partitionBy("origin_offset"))
-    rows = rows.withColumn("home", home).where(is_dead | (F.col("target") == F.col("home")))
+    rows = rows.withColumn("home", home).where(
+        is_dead | (target == F.col("home")) | target.startswith(RETRY_PREFIX)
+    )
     ranked = rows.withColumn("is_done", F.lit(True)).unionByName(
         not_redriven(snapshot, rows, EVERY_ORIGIN).withColumn("is_done", F.lit(False))
     )

@@ -26,12 +26,17 @@ from commitlake.pipelines.messaging.retry.redrive import (
 )
 from commitlake.pipelines.messaging.retry.redrive_messages import (
     one_per_message,
+    read_retries,
     with_deliveries,
     with_final_failures,
     without_brokers_repeats,
 )
 from commitlake.pipelines.messaging.retry.redrive_order import Originals, in_key_order, oldest, order_warnings
-from commitlake.pipelines.messaging.retry.redrive_retries import PendingRetries, plan_attempts_now
+from commitlake.pipelines.messaging.retry.redrive_retries import (
+    PendingRetries,
+    end_replaced_retries,
+    plan_attempts_now,
+)
 from commitlake.pipelines.messaging.retry.redrive_selection import (
     RedriveSource,
     Routing,
@@ -114,8 +119,9 @@ def redrive(
         where: A SQL predicate over the view `messages`, such as `topic = '%DLQ%shipping'`. It can also use
             `error`, a dead letter's last error, as in `error LIKE 'ConnectionError%'`.
         all_groups: Publish one copy of each message, even a consumed one, to its original topic, where every group
-            receives it.
-        group_only: Refuse the redrive if `where` also matches messages that no group has failed on.
+            receives it. The copy replaces a retry in its backoff.
+        group_only: Refuse the redrive if `where` also matches messages that no group has failed on. A matched retry
+            that its group has consumed goes to that group again.
         to_topic: Publish one copy of each message, even a consumed one, to this topic.
         redrive_id: The idempotency key. A new one redrives dead letters again. Default: derived from `where`, `group_only`
             and `to_topic`.
@@ -191,6 +197,8 @@ def _redrive(
         totals = _commit(context, copies)
         redriven, oversized, cancelled = totals["redriven"], totals["oversized"], totals["cancelled"]
         new = redriven + oversized + cancelled
+    if routes and not (dry_run or routing.prefers_group):
+        _end_retries(context, cache, source, routes)
     hurried = _hurry(context, retries, dry_run)
     if skipped:
         _explain_skipped(context, skipped, routing, is_all=not (selected or retries.count))
@@ -221,6 +229,14 @@ def _commit(context: JobContext, chosen: RedriveSelection) -> RedriveStep:
         lambda snapshot, backlog: plan_redrive(snapshot, chosen, context.now_ms, context.run_id, backlog),
         ("redriven", "oversized", "cancelled"),
     )
+
+
+def _end_retries(context: JobContext, cache: ExitStack, source: RedriveSource, routes: Sequence[Row]) -> None:
+    targets = {route.target for route in routes}
+    if ended := end_replaced_retries(context, source.claim, targets, _spans(routes), partial(_cached, cache)):
+        context.info(
+            f"ended {plural(ended, 'pending retry', 'pending retries')}, because the group gets the copy instead"
+        )
 
 
 def _hurry(context: JobContext, retries: PendingRetries, dry_run: bool) -> int:
@@ -322,7 +338,9 @@ def _to_copy(
         if any(route.has_unlinked for route in routes) and not all(route.is_dead for route in routes):
             rows = without_brokers_repeats(rows)
     elif not all(route.is_dead for route in routes):
-        rows, spans = with_final_failures(source, rows), [*EVERY_ORIGIN]
+        rows, spans = with_final_failures(source, matched), [*EVERY_ORIGIN]
+        if source.routing.group_only:
+            rows = rows.unionByName(read_retries(source, matched))
     if retries.messages is not None:
         rows = rows.join(retries.messages, ["origin_offset", "group"], "left_anti")
     if any(route.topic == DISCARD_TOPIC for route in routes):

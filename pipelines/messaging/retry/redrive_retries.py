@@ -1,6 +1,6 @@
-"""Find the pending retries of the messages that a redrive selects, and plan to make them due now."""
+"""Find the pending retries of the messages that a redrive selects, and make them due now or end them."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass, replace
 
 from pyspark.sql import DataFrame, Row
@@ -12,15 +12,19 @@ from commitlake.pipelines.messaging.delay.settled import Extent, delivery_column
 from commitlake.pipelines.messaging.retry.redrive import RedriveSelection, without_cancelled
 from commitlake.pipelines.messaging.retry.redrive_messages import of_messages
 from commitlake.pipelines.messaging.retry.redrive_order import oldest
+from commitlake.pipelines.reading.filter.tags import TagFilter
 from commitlake.pipelines.storage.encodings.waits import Wait
-from commitlake.pipelines.storage.log.claims import unclaimed
+from commitlake.pipelines.storage.log.cancelled import commit_cancellations
+from commitlake.pipelines.storage.log.claims import Span, at_offsets, unclaimed
 from commitlake.pipelines.storage.log.park import HAS_DUE_TIME, may_be_parked, parked_rows
 from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX
+from commitlake.pipelines.storage.rocketmq.properties import property_value
+from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.progress import seen_by
-from commitlake.pipelines.storage.store.row_filter import one_of
+from commitlake.pipelines.storage.store.row_filter import RowFilter, equal_to, one_of
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.schemas import COMMITLOG, IN_FLIGHT
+from commitlake.schemas import COMMITLOG, IN_FLIGHT, SUBSCRIPTIONS
 
 
 @dataclass(frozen=True)
@@ -101,6 +105,49 @@ class EarlyDelivery(RedriveSelection):
         copies = delivered_copies(rows, self.now_ms, None, self.settings["timerPrecisionMs"])
         # Only a delayed message that was put into a retry topic has further levels. It stays scheduled.
         return copies.withColumn("purpose", F.nullif("purpose", F.lit(HOP)))
+
+
+def end_replaced_retries(
+    context: JobContext,
+    claim: str,
+    targets: Set[str],
+    origins: Sequence[Span],
+    keep: Callable[[DataFrame], DataFrame],
+) -> int:
+    """Settle the parked retries whose group will get a later copy from a redrive instead, and return their number.
+
+    Call it after the copies are committed. A retry stays unless its group's tag filter selects the copy.
+    """
+    snapshot = context.store.snapshot()
+    topic, properties = F.col("topic"), F.col("properties")
+    tags = property_value(properties, "TAGS")
+    readers = [
+        F.when((topic == row.topic) & TagFilter.parse(row.expression).matches_tags(tags), row.group)
+        for row in snapshot.rows(SUBSCRIPTIONS)
+        if row.topic in targets and row.expression_type == "TAG"
+    ]
+    if not readers:
+        return 0
+    copies = snapshot.read(COMMITLOG, equal_to(claim=claim) & RowFilter({"origin_offset": origins})).select(
+        "origin_offset",
+        "topic",
+        "physical_offset",
+        F.explode(F.array_compact(F.array(*readers))).alias("group"),
+    )
+    if (parked := _parked(snapshot, copies, context.now_ms, keep)) is None:
+        return 0
+    failed_in = snapshot.read(COMMITLOG, at_offsets(parked.spans)).select(
+        F.col("physical_offset").alias("source_offset"),
+        property_value(properties, "RETRY_TOPIC").alias("topic"),
+    )
+    retries = parked.rows.join(failed_in.hint("merge"), "source_offset")
+    replaced = (
+        retries.join(copies.hint("merge"), ["origin_offset", "group", "topic"])
+        .where("source_offset < physical_offset")
+        .selectExpr("source_offset", "claim", "`order`", "0 AS rank")
+        .distinct()
+    )
+    return commit_cancellations(context, lambda at: unclaimed(at, replaced, parked.spans))
 
 
 def _in_place(snapshot: Snapshot, matched: DataFrame, now_ms: int) -> list[Row]:

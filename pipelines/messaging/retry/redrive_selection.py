@@ -12,6 +12,7 @@ from commitlake.pipelines.engine.spark_internals.delta_file_lists import row_cou
 from commitlake.pipelines.engine.spark_internals.jvm import per_application
 from commitlake.pipelines.messaging.retry.failures import oversized_failures
 from commitlake.pipelines.messaging.retry.redrive import GROUP_SEPARATOR, claim_without_group
+from commitlake.pipelines.reading.query.cancelled import pop_retry_topics
 from commitlake.pipelines.storage.log.backlog import FEW_COPIES
 from commitlake.pipelines.storage.log.park import is_parking_topic
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, TRANSACTION_BITS
@@ -41,10 +42,9 @@ from commitlake.pipelines.storage.views.read_only_sql import (
 from commitlake.pipelines.storage.views.retries import (
     GROUP_SQL,
     OVERSIZED_COLUMNS,
-    POP_RETRY_TOPICS_SQL,
     original_topic_sql,
 )
-from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, FAILURES, SUBSCRIPTION_GROUPS, TOPICS
+from commitlake.schemas import COMMITLOG, FAILURES
 
 # The properties as stored. Looking up the few that route a message is much faster than building the view's map.
 _STORED = "_commitlake_properties"
@@ -197,13 +197,7 @@ def _with_pop_group(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
     # An imported log can also have messages of queues that the broker had deleted.
     if not may_be_pop and not has_imports(snapshot):
         return rows.withColumn("pop_group", F.lit(None).cast("string"))
-    spark = snapshot.store.spark
-    pop_topics = spark.sql(
-        POP_RETRY_TOPICS_SQL,
-        consumer_offsets=snapshot.read(CONSUMER_OFFSETS),
-        subscription_groups=snapshot.read(SUBSCRIPTION_GROUPS),
-        topics=snapshot.read(TOPICS),
-    )
+    spark, pop_topics = snapshot.store.spark, pop_retry_topics(snapshot)
     # Two rows per subscription. Evaluated once, because the selection is read several times.
     pop_topics = spark.createDataFrame(pop_topics.toArrow().combine_chunks(), pop_topics.schema)
     return rows.join(F.broadcast(pop_topics), F.col("topic") == F.col("pop_topic"), "left")

@@ -1,9 +1,12 @@
-"""Find the cancelled messages among log rows that leave the store, by `publish` or in an export."""
+"""Find the cancelled messages among log rows that are redriven, published or exported."""
+
+from collections.abc import Sequence
 
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.storage.log.cancelled import read_cancellations
+from commitlake.pipelines.storage.log.claims import Span
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.retries import GROUP_SQL, POP_RETRY_TOPICS_SQL
 from commitlake.schemas import CONSUMER_OFFSETS, SUBSCRIPTION_GROUPS, TOPICS
@@ -12,27 +15,38 @@ from commitlake.schemas import CONSUMER_OFFSETS, SUBSCRIPTION_GROUPS, TOPICS
 _EVERY_GROUP = ""
 
 
-def with_owner(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
-    """Add `group`: the consumer group of a retry or dead letter, or null for another message."""
-    pop_topics = snapshot.store.spark.sql(
+def pop_retry_topics(snapshot: Snapshot) -> DataFrame:
+    """Return `pop_topic` and `pop_group` of the retry topics that POP consumers may have."""
+    return snapshot.store.spark.sql(
         POP_RETRY_TOPICS_SQL,
         consumer_offsets=snapshot.read(CONSUMER_OFFSETS),
         subscription_groups=snapshot.read(SUBSCRIPTION_GROUPS),
         topics=snapshot.read(TOPICS),
     )
-    joined = rows.join(F.broadcast(pop_topics), F.col("topic") == F.col("pop_topic"), "left")
-    return joined.withColumn("group", F.expr(GROUP_SQL)).drop(*pop_topics.columns)
 
 
-def with_cancellations(snapshot: Snapshot, rows: DataFrame) -> DataFrame | None:
-    """Add `cancelled_in`, which is null unless a log row's message is cancelled. None if the log has no cancellations."""
-    if (cancellations := read_cancellations(snapshot)) is None:
+def with_owner(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
+    """Add `group`: the consumer group of a retry or dead letter, or null for another message."""
+    joined = rows.join(F.broadcast(pop_retry_topics(snapshot)), F.col("topic") == F.col("pop_topic"), "left")
+    return joined.withColumn("group", F.expr(GROUP_SQL)).drop("pop_topic", "pop_group")
+
+
+def with_cancellations(
+    snapshot: Snapshot, rows: DataFrame, origins: Sequence[Span] | None = None
+) -> DataFrame | None:
+    """Add `cancelled_in`, which is null unless a row's message is cancelled. None if no message can be.
+
+    Args:
+        rows: Log rows, or rows whose `origin_offset` is never null.
+        origins: Ranges that cover the messages' first offsets, to skip files.
+    """
+    if (cancellations := read_cancellations(snapshot, origins)) is None:
         return None
     by_message = cancellations.groupBy(F.col("origin_offset").alias("cancelled_offset")).agg(
         F.collect_list(F.coalesce("group", F.lit(_EVERY_GROUP))).alias("cancelled_in")
     )
-    is_same = F.coalesce("origin_offset", "physical_offset") == F.col("cancelled_offset")
-    return rows.join(by_message, is_same, "left").drop("cancelled_offset")
+    origin = F.coalesce(*(name for name in ("origin_offset", "physical_offset") if name in rows.columns))
+    return rows.join(by_message, origin == F.col("cancelled_offset"), "left").drop("cancelled_offset")
 
 
 def is_cancelled_in(group: Column) -> Column:

@@ -21,11 +21,16 @@ def may_be_cancelled(snapshot: Snapshot, group: str, spans: Sequence[Span]) -> b
     """Return False if metadata shows that no record in these ranges of the log is cancelled in a group."""
     if not spans or not cancellation_count(snapshot):
         return False
+    return bool(_sources(snapshot, group, origins_of(snapshot, spans)))
+
+
+def origins_of(snapshot: Snapshot, spans: Sequence[Span]) -> list[Span]:
+    """Return a range that covers the first offsets of the messages that have a record in some sorted ranges of the log."""
     first, last = spans[0][0], spans[-1][1]
     has_older_origins = snapshot.may_have(
         COMMITLOG, at_offsets(spans) & between("origin_offset", None, first - 1)
     )
-    return bool(_sources(snapshot, group, [(0 if has_older_origins else first, last)]))
+    return [(0 if has_older_origins else first, last)]
 
 
 def cancelled_among(snapshot: Snapshot, group: str, origins: np.ndarray) -> np.ndarray:

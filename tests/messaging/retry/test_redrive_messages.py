@@ -7,7 +7,9 @@ import pytest
 from commitlake.pipelines.maintenance.retention.losses import group_losses
 from commitlake.pipelines.messaging.retry import redrive, redrive_operation
 from commitlake.pipelines.storage.log import backlog
+from commitlake.schemas import CONSUMER_OFFSETS
 from tests.harness import START_MS, raw
+from tests.maintenance.retention.test_cancellations import append
 from tests.messaging.consume.listeners import Listeners
 from tests.storage.log.test_cancelled import cancel_records
 
@@ -118,6 +120,37 @@ def test_publishing_gives_one_copy_per_message(harness):
     assert store.store.dead_letters.where("NOT redriven").isEmpty()
     assert counts(store, f"topic = '{SCHEDULE}'", "--to-topic", "V") == {"redriven": 1, "skipped": 1}
     assert appended(store)[5:] == [("V", "due")]
+
+
+def test_published_copy_replaces_the_retries_of_the_groups_that_read_it(harness):
+    store = harness()
+    (message,) = originals(store, "a")
+    store.job("subscribe", START_MS, "--group", "g", "--topic", "T")
+    store.job("subscribe", START_MS, "--group", "narrowed", "--topic", "T", "--filter", "other")
+    store.append(backoff(message, "g"), backoff(message, "narrowed"))
+    assert counts(store, ORIGINALS, "--all-groups") == {"redriven": 1}
+    states = store.store.message_states.select("group", "state").collect()
+
+    store.append(backoff(store.rows()[3], "g"))
+    assert counts(store, ORIGINALS, "--all-groups") == {"already": 1}
+    store.deliver(START_MS + HOUR_MS)
+    delivered = [(row.topic, row.source_offset) for row in store.rows() if row.purpose == "deliver"]
+    parked = [row.physical_offset for row in store.rows() if row.topic == SCHEDULE]
+    assert delivered == [("%RETRY%narrowed", parked[1]), ("%RETRY%g", parked[2])]
+    assert sorted(states) == [("g", "redriven"), ("narrowed", "retrying")]
+
+
+def test_group_only_repeats_a_consumed_retry_but_no_unread_one(harness):
+    store = harness()
+    (message,) = originals(store, "a")
+    store.append(*(derived(message, f"%RETRY%{group}", "retry", f"group:{group}#0") for group in "ghu"))
+    for group, offset in (("g", 1), ("h", 1), ("u", 0)):
+        append(
+            store.store, CONSUMER_OFFSETS, (group, f"%RETRY%{group}", 0, "", offset, 0, START_MS), key=group
+        )
+    assert counts(store, "purpose = 'retry'", "--group-only") == {"redriven": 2}
+    assert counts(store, "purpose = 'retry'", "--group-only") == {"already": 2}
+    assert sorted(appended(store)) == [("%RETRY%g", "a"), ("%RETRY%h", "a")]
 
 
 def test_original_selects_a_brokers_dead_letter(harness):
