@@ -18,6 +18,7 @@ from commitlake.pipelines.messaging.unique.holders import (
 )
 from commitlake.pipelines.messaging.unique.keys import indexed_word, key_columns, real_topic
 from commitlake.pipelines.messaging.unique.rule import Holder, Offer, State, Verdict, verdict_on, verdicts_on
+from commitlake.pipelines.storage.log.cancelled import read_cancellations
 from commitlake.pipelines.storage.log.claims import at_offsets
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.metadata.unique_windows import Windows, unique_windows
@@ -50,7 +51,7 @@ def repeated_commits(snapshot: Snapshot, commits: pa.Table, after: LogOffsets, n
     if not windows:
         return pa.array([], pa.int64())
     offsets = commits.sort_by("order")["source_offset"].to_pylist()
-    keys = _keys_of(rows_at(snapshot, np.sort(offsets)), windows).toArrow()
+    keys = _keys_of(snapshot, rows_at(snapshot, np.sort(offsets)), windows).toArrow()
     records = find_records(snapshot, keys, windows, now_ms - max(windows.values()))
     holders = holders_among(snapshot, records, windows, now_ms)
     name_at = dict(zip(keys["source_offset"].to_pylist(), keys["name"].to_pylist(), strict=True))
@@ -82,7 +83,7 @@ class ManyCommits:
         if first is None:
             return None
         halves = snapshot.read(COMMITLOG, at_offsets([(first, last)]) & equal_to(topic=HALF_TOPIC))
-        keys = _keys_of(halves.where(has_content()), windows)
+        keys = _keys_of(snapshot, halves.where(has_content()), windows)
         keys = scratch.kept(commits.select("source_offset", "order").join(keys, "source_offset"))
         return None if keys.isEmpty() else cls(keys, windows)
 
@@ -103,8 +104,15 @@ class ManyCommits:
         return is_any_key_appended(snapshot, self.keys, self.windows, appends)
 
 
-def _keys_of(halves: DataFrame, windows: Windows) -> DataFrame:
-    """Return the `source_offset` and `key_columns` of the half messages that have a key in a unique topic."""
+def _keys_of(snapshot: Snapshot, halves: DataFrame, windows: Windows) -> DataFrame:
+    """Return the `source_offset` and `key_columns` of the half messages that have a key in a unique topic.
+
+    One that is cancelled in every group is left out, because its commit must not make its replacement a repeat.
+    """
+    if (cancellations := read_cancellations(snapshot)) is not None:
+        cancelled = cancellations.where("`group` IS NULL").select(F.col("origin_offset").alias("cancelled"))
+        is_cancelled = F.coalesce("origin_offset", "physical_offset") == F.col("cancelled")
+        halves = halves.join(cancelled.hint("merge"), is_cancelled, "left_anti")
     key = stored_property("UNIQ_KEY")
     keyed = halves.where(real_topic().isin(*windows) & key.isNotNull()).select(
         F.col("physical_offset").alias("source_offset"), real_topic().alias("topic"), key.alias("key")

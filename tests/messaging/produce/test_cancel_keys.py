@@ -7,6 +7,7 @@ import pytest
 
 from commitlake import ConsumeStatus, Producer, StoreError
 from commitlake.pipelines.messaging.produce import cancellations, counted_input
+from commitlake.pipelines.messaging.transaction import TransactionState
 from tests.harness import START_MS, apply_retention
 from tests.messaging.unique.test_unique_topics import HOUR_MS, SETTINGS, Billing, half, row
 from tests.stored import log_records
@@ -135,6 +136,15 @@ def test_only_a_send_after_the_cancellation_replaces_it(billing):
     producer.send("T", "last", unique_key="b", now_ms=START_MS + 4)
     assert store.drain(billing.inbox, now_ms=START_MS + 20).cancelled is None
     assert billing.bodies() == ["last"]
+
+
+def test_commit_of_a_cancelled_transaction_spares_its_replacement(billing):
+    billing.put(half("a", "old"))
+    assert put(billing, request("a"), half("a", "new")) == (1, 1)
+    billing.store.check_transactions(
+        checker={"pg": lambda _: TransactionState.COMMIT}, now_ms=START_MS + HOUR_MS
+    )
+    assert states(billing) == [("a", "cancelled"), ("a", "stored")]
 
 
 def test_key_is_held_through_retention_until_the_window_ends(billing):
