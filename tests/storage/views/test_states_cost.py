@@ -159,3 +159,30 @@ def test_every_store_of_a_cluster_pins_its_log_last(prepared, request):
     for snapshot in snapshots.values():
         pinned = list(snapshot._pinned)
         assert pinned.index(FAILURES.name) < pinned.index(COMMITLOG.name)
+
+
+def test_generated_code_is_compiled_and_copies_no_maps(prepared, production_engine):
+    rows = prepared(two_nights, FEW).store.message_states
+    assert len(rows.collect()) == FEW + TONIGHT
+    nodes = list(operators(rows._jdf.queryExecution().executedPlan()))
+    compiler = rows.sparkSession._jvm.org.apache.spark.sql.catalyst.expressions.codegen.CodeGenerator
+    sizes = [
+        compiler.compile(node.value.doCodeGen()._2())._2().maxMethodCodeSize()
+        for node in nodes
+        if node.kind == "WholeStageCodegenExec"
+    ]
+    assert max(sizes) <= 8_000  # the JVM interprets a longer method
+    columns = {name for node in nodes for name in node.value.schema().fieldNames()}
+    assert columns & {"events", "pop_groups", "topic_readers"} == {"events"}
+
+
+@pytest.mark.parametrize("condition", ["properties['TAGS'] = '1'", "tags = '1'", "unique_key LIKE '1-%'"])
+def test_filter_on_properties_precedes_the_joins(prepared, condition):
+    rows = prepared(two_nights, MANY).store.message_states.where(condition).select("state")
+    assert len(rows.collect()) == TONIGHT
+    joins = [
+        each
+        for each in operators(rows._jdf.queryExecution().executedPlan())
+        if each.kind.endswith("JoinExec")
+    ]
+    assert max(each.value.metrics().apply("numOutputRows").value() for each in joins) == TONIGHT
