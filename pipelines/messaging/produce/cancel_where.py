@@ -54,7 +54,7 @@ def cancel_matching(
     snapshot = context.store.snapshot()
     with ExitStack() as cleanup:
         with sql_errors():  # the condition may fail on a value
-            rows = _matching_states(snapshot, cleanup, where, topic, group)
+            rows = _matching_states(snapshot, Scratch(context.store, cleanup), where, topic, group)
             matched, cancellable, too_late = _count_messages(rows)
         warn_of_misses(context, snapshot, where, matched > 0)
         if too_late:
@@ -81,9 +81,9 @@ def expect_group(snapshot: Snapshot, group: str) -> None:
 
 
 def _matching_states(
-    snapshot: Snapshot, cleanup: ExitStack, where: str, topic: str | None, group: str | None
+    snapshot: Snapshot, scratch: Scratch, where: str, topic: str | None, group: str | None
 ) -> DataFrame:
-    """Keep the view's matching rows until `cleanup` is closed, with the columns that a cancellation needs."""
+    """Keep the view's matching rows in `scratch`, with the columns that a cancellation needs."""
     spark = snapshot.store.spark
     expect_predicate(spark, "--where", where)
     stand_in = StandIn(spark, STATE_COLUMNS)
@@ -105,10 +105,8 @@ def _matching_states(
         .select("physical_offset", "topic", "group", "state", "is_open", "records", "parked_offset")
     )
     if has_one_partition(spark):
-        return cached(cleanup, rows)
-    return Scratch(snapshot.store, cleanup).kept(
-        rows, _WHOLE_VIEW_SETTINGS if covered is None else _VIEW_SETTINGS
-    )
+        return cached(scratch.cleanup, rows)
+    return scratch.kept(rows, _WHOLE_VIEW_SETTINGS if covered is None else _VIEW_SETTINGS)
 
 
 def _count_messages(rows: DataFrame) -> tuple[int, int, int]:

@@ -110,8 +110,8 @@ def failures(found: Mapping[str, ReportRows], now_ms: int) -> Section:
         tables.append(_by_group("Dead letters", "dead_letters", dead, *counts))
     tables += [detail for detail in _reason_tables(found) if detail.rows]
     if retries.rows:
-        counts = ReportColumn("retries", "Retries", "count"), ReportColumn("messages", "Messages", "count")
-        tables.append(_by_group("Retries", "retries", retries, *counts))
+        totals = ReportColumn("retries", "Retries", "count"), ReportColumn("messages", "Messages", "count")
+        tables.append(_by_group("Retries", "retries", retries, *totals))
     if reasons.rows:
         tables.append(
             table(

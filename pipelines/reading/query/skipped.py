@@ -27,7 +27,9 @@ def count_skipped(snapshot: Snapshot) -> list[tuple[str, str, int]]:
     rows = [] if snapshot.is_empty(SKIPS) else snapshot.cached("skips by reason", (SKIPS,), query)
     counts = Counter({(group, reason): messages for group, reason, messages in rows}) + _jumps(snapshot)
     deleted = deleted_groups(snapshot)
-    return sorted((*key, messages) for key, messages in counts.items() if key[0] not in deleted)
+    return sorted(
+        (group, reason, messages) for (group, reason), messages in counts.items() if group not in deleted
+    )
 
 
 def _jumps(snapshot: Snapshot) -> Counter[tuple[str, str]]:
