@@ -80,6 +80,9 @@ def _retrying(condition: str, failed: str, due_ms: str, more: str = "") -> _Rule
 _FAILED = "latest.reconsume_times"
 _FAILED_SO_FAR = f"IF(latest.owner IS NULL, 0, {_FAILED})"
 _IS_DROPPED = "dropped.physical_offset >= coalesce(latest.physical_offset, 0)"
+# A redrive settles a backoff if the group gets its copy instead. The record that does so is a mark.
+_IS_REPLACED = """(array_contains(marks.source_offset, backoff.physical_offset)
+    AND latest.physical_offset > backoff.physical_offset)"""
 
 # The first rule that applies decides. Its conditions use the columns of `with_passage_sql`, and these events:
 #   held: the newest record of a message that has not reached its topic
@@ -95,13 +98,14 @@ _RULES = (
     _Rule(State.ROLLED_BACK, f"held.topic = '{DISCARD_TOPIC}' OR held.topic = '{HALF_TOPIC}' AND held.due_ms IS NOT NULL",
         "IF(is_committed, 'its commit was a repeat of another message', NULL)"),
     _Rule(State.CANCELLED, """exists(cancellations, it ->
-        it.topic = held.target AND origin < it.bound OR it.is_bare AND held.is_imported)"""),
+        it.topic = held.target AND origin < it.bound OR it.is_bare AND held.is_imported)
+        OR exists(marks, it -> it.name = 'settle' AND it.source_offset = held.physical_offset)"""),
     _Rule(State.SCHEDULED, "is_pending", due_ms="final_due_ms", is_open=True),
     _Rule(State.UNKNOWN, "held IS NOT NULL", "'no longer scheduled, but no delivery is linked to it'", "NULL"),
     _Rule(State.STORED, "`group` IS NULL", "'no group in this store reads it'", is_open=True),
     _Rule(State.DEAD_LETTERED, "dead IS NOT NULL", _after("dead.reconsume_times", "attempt"),
         "dead.reconsume_times", is_open=True),
-    _retrying("backoff IS NOT NULL", "backoff.reconsume_times", "backoff.due_ms"),
+    _retrying(f"backoff IS NOT NULL AND {_IS_REPLACED} IS NOT TRUE", "backoff.reconsume_times", "backoff.due_ms"),
     _Rule(State.REDRIVEN, "redriven.physical_offset >= coalesce(latest.physical_offset, 0)", "concat('to ', redriven_to)"),
     _Rule(State.DROPPED, _IS_DROPPED, attempts="dropped.reconsume_times", is_open=True),
     _Rule(State.UNKNOWN, "latest IS NULL", "'its retry is not in the log'", "NULL"),
