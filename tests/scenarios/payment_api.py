@@ -25,6 +25,8 @@ class PaymentApi:
         self.charges, self.calls = [], []
         # The idempotency keys of each invoice's calls.
         self.keys = defaultdict(set)
+        # The `time.monotonic` at which each invoice's last call arrived.
+        self.called_at = {}
         # The status with which each of these invoices is refused.
         self.refusals = {}
 
@@ -37,6 +39,7 @@ class PaymentApi:
         invoice = json.loads(body)["id"]
         with self._lock:
             self.keys[invoice].add(key)
+            self.called_at[invoice] = time.monotonic()
             outage = self._outage.popleft() if self._outage else None
             status = outage or self._admit(key, body, invoice)
         if status is None:

@@ -28,8 +28,10 @@ FILE = re.compile(r"(?ms)^```(?:python|toml)\n# (\S+)\n(.*?)^```$")
 NIGHT = date.today() - timedelta(days=4)
 NIGHT_MS = int(datetime(NIGHT.year, NIGHT.month, NIGHT.day, 1, tzinfo=UTC).timestamp() * 1_000)
 ZONES = ("Asia/Tokyo", "Europe/Berlin", "America/Los_Angeles", "Asia/Kolkata")
-COLUMNS = "id STRING, cents LONG, issued DATE, due DATE, zone STRING"
+COLUMNS = "id STRING, customer STRING, cents LONG, issued DATE, due DATE, zone STRING"
 MINUTE_MS = 60_000
+# A running service obeys a cancellation within this time.
+OBEY_SECONDS = 5
 
 
 def step(word):
@@ -38,8 +40,12 @@ def step(word):
     return script.replace("2026-11-20", NIGHT.isoformat()), shown
 
 
-def invoices_of(numbers, due_in_days=1, issued=NIGHT):
-    return [(f"inv-{n}", 100 + n, issued, issued + timedelta(due_in_days), ZONES[n % 4]) for n in numbers]
+def invoices_of(numbers, due_in_days=1, issued=NIGHT, of_acme=()):
+    due = issued + timedelta(due_in_days)
+    return [
+        (f"inv-{n}", "acme" if n in of_acme else "globex", 100 + n, issued, due, ZONES[n % 4])
+        for n in numbers
+    ]
 
 
 def nine_oclock_ms(day, zone):
@@ -85,9 +91,19 @@ def queue(spark, tmp_path):
     return Store(spark, tmp_path / "store")
 
 
-def schedule(queue, rows):
+def schedule(queue, rows, now_ms=NIGHT_MS):
     invoices = queue.spark.createDataFrame(rows, COLUMNS)
-    return importlib.import_module("nightly").schedule(queue, invoices, now_ms=NIGHT_MS)
+    return importlib.import_module("nightly").schedule(queue, invoices, now_ms=now_ms)
+
+
+def postpone(queue, rows, now_ms=NIGHT_MS):
+    invoices = queue.spark.createDataFrame(rows, COLUMNS)
+    return importlib.import_module("postpone").postpone(queue, invoices, now_ms=now_ms)
+
+
+def write_paid(numbers):
+    Path("paid").mkdir()
+    Path("paid/bank.csv").write_text("\n".join(["id", *ids_of(numbers)]) + "\n")
 
 
 def keys_by_state(queue):
@@ -123,40 +139,53 @@ def running_service(log):
 
 @needs_linux
 @pytest.mark.slow
-def test_rerun_outage_and_kill_charge_each_invoice_once(spark, api, queue, tmp_path):
-    cancelled, not_due = range(100), range(450, 500)
-    payable = ids_of([*range(100, 450), *range(500, 1_500)])
-    first = invoices_of(range(450)) + invoices_of(not_due, due_in_days=20)
-    assert schedule(queue, first).appended == 500
+def test_view_equals_the_charges_after_cancel_outage_and_kill(spark, api, queue, tmp_path):
+    # The last ten are cancelled before the nightly job has put them.
+    paid, not_due = [*range(100), *range(400, 410)], range(350, 400)
+    first = invoices_of(range(350)) + invoices_of(not_due, due_in_days=20)
+    assert schedule(queue, first).appended == 400
+    # The service begins with an earlier night, in which acme has two minutes of calls.
+    backlog = range(1_000, 7_000)
+    of_acme = {n for n in backlog if n % 47}
+    earlier = invoices_of(backlog, issued=NIGHT - timedelta(days=1), of_acme=of_acme)
+    schedule(queue, earlier, now_ms=None)
+    acme, payable = {*ids_of(of_acme)}, {*ids_of({*range(1_000), *backlog} - {*paid, *not_due, *of_acme})}
 
-    (tmp_path / "paid").mkdir()
-    (tmp_path / "paid" / "bank.csv").write_text("\n".join(["id", *ids_of(cancelled)]) + "\n")
+    write_paid(paid)
     script, shown = step("cancel_unique_key")
     assert_printed(shown, run_block(script))
 
-    other_night = invoices_of([9_999], issued=NIGHT - timedelta(days=1))
-    table = spark.createDataFrame(first + invoices_of(range(500, 1_500)) + other_night, COLUMNS)
+    table = spark.createDataFrame(first + invoices_of(range(400, 1_000)) + earlier, COLUMNS)
     table.write.format("delta").save(str(tmp_path / "invoices"))
     script, shown = step("spark-submit")
     assert_printed(shown, run_script(Path(sys.prefix), tmp_path, users_environment(), script))
 
     with running_service(tmp_path / "killed.log") as (_, wait_until):
-        wait_until(lambda: len(api.charges) >= 200)
+        wait_until(lambda: api.charges)
+        run_block(step("--dry-run")[0].replace(" --dry-run", ""))
+        deadline = time.monotonic() + OBEY_SECONDS
+        wait_until(lambda: time.monotonic() > deadline + 1)
         api.start_outage(NO_ANSWER, *[503] * 3)
-        wait_until(lambda: len(api.charges) >= 600)
+        # A cancelled invoice is not called again, so its charge must be recorded before the kill.
+        too_late = acme.intersection(api.charges)
+        wait_until(lambda: too_late <= {*keys_by_state(queue).get("consumed", ())})
+        kill_at = min(len(api.charges) + 100, len(payable | too_late))
+        wait_until(lambda: len(api.charges) >= kill_at)
     with running_service(tmp_path / "restarted.log") as (service, wait_until):
-        wait_until(lambda: {invoice for invoice, status in api.calls if status in (200, 201)} >= {*payable})
+        wait_until(lambda: {invoice for invoice, status in api.calls if status in (200, 201)} >= payable)
         service.terminate()
         assert service.wait() == 0, (tmp_path / "restarted.log").read_text()
 
+    assert max(api.called_at.get(invoice, 0) for invoice in acme) < deadline
+    assert set() < too_late < acme, "the cancellation came during acme's calls"
     statuses = Counter(status for _, status in api.calls)
-    assert sorted(api.charges) == payable
+    assert sorted(api.charges) == sorted(payable | too_late)
     assert (statuses[NO_ANSWER], statuses[503]) == (1, 3)
     assert statuses[200] >= 1, "the call without an answer was repeated"
     assert statuses[429] < statuses.total() / 100
     assert keys_by_state(queue) == {
         "consumed": sorted(api.charges),
-        "cancelled": ids_of(cancelled),
+        "cancelled": sorted([*ids_of(paid), *acme - too_late]),
         "scheduled": ids_of(not_due),
     }
     assert queue.messages.where("topic IN ('%DLQ%billing', '%RETRY%billing')").count() == 0
@@ -165,73 +194,97 @@ def test_rerun_outage_and_kill_charge_each_invoice_once(spark, api, queue, tmp_p
 
 
 @pytest.mark.slow
-def test_pause_backoff_and_redrive_by_error(api, queue, tmp_path):
+def test_cancel_postpone_and_redrive_retrying_and_paused_invoices(api, queue, tmp_path):
+    due_ms = NIGHT_MS + 2 * 24 * 60 * MINUTE_MS
+
     def cycle(now_ms):
-        return queue.run_cycle(
+        """Run a cycle, and return its calls."""
+        before = len(api.calls)
+        queue.run_cycle(
             consumers=str(tmp_path / "consumers.toml"), now_ms=now_ms, force_clock=True, maintain=False
         )
+        return sorted(api.calls[before:])
+
+    def run_when_due(script):
+        return run_block(f"{script.strip()} --now {due_ms}")
 
     # Listeners get the environment of the suite's JVM, which started before the API.
     with (tmp_path / "billing.py").open("a") as module:
         module.write(f"os.environ.update(PAYMENT_URL={os.environ['PAYMENT_URL']!r}, no_proxy='127.0.0.1')\n")
     pause, resume = step("--consume-enable")[0].splitlines()
-    api.refusals = {"inv-1": 401, "inv-2": 402}
-    schedule(queue, invoices_of(range(3)))
-    cycle(NIGHT_MS)
+    refused = {"inv-1": 401, "inv-2": 402}
+    api.refusals = refused | dict.fromkeys(ids_of([3, 4, 5, 6]), 402)
+    not_due = invoices_of([10], due_in_days=3, of_acme=[10])
+    schedule(queue, invoices_of(range(7), of_acme=[0, 5]) + not_due)
+    assert dict(cycle(due_ms)) == {"inv-0": 201} | api.refusals
     run_block(pause)
-    due_ms = NIGHT_MS + 2 * 24 * 60 * MINUTE_MS
-    cycle(due_ms)
-    assert (api.calls, keys_by_state(queue)) == ([], {"waiting": ids_of(range(3))})
+    schedule(queue, invoices_of([7, 8, 9], of_acme=[8]), now_ms=due_ms)
+    assert cycle(due_ms) == []
+    assert keys_by_state(queue) == {
+        "consumed": ["inv-0"],
+        "retrying": ids_of(range(1, 7)),
+        "waiting": ids_of([7, 8, 9]),
+        "scheduled": ["inv-10"],
+    }
 
+    # Any further call for inv-3 to inv-10 would charge. Each way to cancel gets a retrying and a paused invoice.
+    api.refusals = refused
+    write_paid([6, 7])
+    run_when_due(step("cancel_unique_key")[0])
+    script, shown = step("--dry-run")
+    assert_printed(shown, run_when_due(script))
+    run_when_due(script.replace(" --dry-run", ""))
+    with pytest.raises(StoreError, match="inv-0"):  # it is consumed, so inv-9 is not postponed either
+        postpone(queue, invoices_of([0, 9], due_in_days=3), now_ms=due_ms)
+    postpone(queue, invoices_of([4], due_in_days=3), now_ms=due_ms)
+    retry_now, shown = step("inv-3")
+    assert_printed(shown, run_when_due(retry_now))
     run_block(resume)
-    for minutes in (0, 1, 6, 36):
-        cycle(due_ms + minutes * MINUTE_MS)
-    assert Counter(api.calls) == {("inv-0", 201): 1, ("inv-1", 401): 4, ("inv-2", 402): 4}
-    assert keys_by_state(queue) == {"consumed": ["inv-0"], "dead_lettered": ["inv-1", "inv-2"]}
+    assert cycle(due_ms) == [("inv-3", 201), ("inv-9", 201)]
+    for minutes in (1, 6, 36):
+        assert cycle(due_ms + minutes * MINUTE_MS) == sorted(refused.items())
 
     api.refusals = {}
     for _ in range(2):
-        run_block(step("redrive")[0])
-    cycle(None)
-    assert (api.charges, api.keys["inv-1"]) == (["inv-0", "inv-1"], {"inv-1"})
-    assert keys_by_state(queue) == {"consumed": ["inv-0", "inv-1"], "dead_lettered": ["inv-2"]}
+        run_block(step("%DLQ%")[0])
+    run_block(retry_now.replace("inv-3", "inv-6"))
+    assert cycle(None) == [("inv-1", 201), ("inv-4", 201)]
+    assert api.keys["inv-1"] == {"inv-1"}
+    assert keys_by_state(queue) == {
+        "consumed": sorted(api.charges),
+        "cancelled": ids_of([4, 5, 6, 7, 8, 10]),  # inv-4 before it was postponed
+        "dead_lettered": ["inv-2"],
+    }
 
 
 @pytest.mark.slow
 def test_due_times_follow_each_zone_and_none_is_guessed(queue):
     rows = invoices_of(range(4))
     with pytest.raises(Exception, match="inv-9 has no due time"):
-        schedule(queue, [*rows, ("inv-9", 1, NIGHT, NIGHT, None)])
+        schedule(queue, [*rows, ("inv-9", "acme", 1, NIGHT, NIGHT, None)])
     schedule(queue, rows)
     assert {row.unique_key: row.due_ms for row in queue.message_states.collect()} == {
-        key: nine_oclock_ms(due, zone) for key, _, _, due, zone in rows
+        key: nine_oclock_ms(due, zone) for key, *_, due, zone in rows
     }
 
 
 @pytest.mark.slow
-def test_changed_due_time_needs_a_cancellation_in_the_same_input(queue):
-    ((key, cents, issued, due, zone),) = original = invoices_of([0])
-    later = due + timedelta(days=9)
-    postponed = [(key, cents, issued, later, zone)]
+def test_only_postponing_changes_a_due_time(queue):
+    original, postponed = invoices_of([0, 1]), invoices_of([0, 1], due_in_days=10)
     schedule(queue, original)
-    for changed in (postponed, [(key, cents, issued, due, "Europe/Berlin")]):
-        with pytest.raises(StoreError, match=key):
+    for changed in (postponed, [(*original[0][:-1], "Europe/Berlin")]):
+        with pytest.raises(StoreError, match="inv-0"):
             schedule(queue, changed)
 
-    cancellation = queue.spark.createDataFrame([(key,)], "cancel_unique_key STRING")
+    cancellation = queue.spark.createDataFrame([("inv-1",)], "cancel_unique_key STRING")
     assert queue.put_messages(cancellation, topic="invoices", now_ms=NIGHT_MS).cancelled == 1
-    assert schedule(queue, [(key, cents + 1, issued, due, zone)]).cancelled == 1
+    assert schedule(queue, invoices_of([1], due_in_days=5)).cancelled == 1
 
-    body = f'{{"id":"{key}","cents":{cents}}}'
-    replacement = queue.spark.createDataFrame(
-        [(key, str(issued), body, nine_oclock_ms(later, zone))],
-        ["unique_key", "tags", "body", "deliver_at_ms"],
-    )
-    both = cancellation.unionByName(replacement, allowMissingColumns=True)
-    assert queue.put_messages(both, topic="invoices", now_ms=NIGHT_MS).appended == 1
-    assert schedule(queue, postponed).duplicates == 1
-    assert [row.due_ms for row in queue.message_states.where("state = 'scheduled'").collect()] == [
-        nine_oclock_ms(later, zone)
+    postpone(queue, postponed)
+    assert schedule(queue, postponed).duplicates == 2
+    scheduled = queue.message_states.where("state = 'scheduled'").select("unique_key", "due_ms")
+    assert sorted(scheduled.collect()) == [
+        (key, nine_oclock_ms(due, zone)) for key, *_, due, zone in postponed
     ]
 
 
