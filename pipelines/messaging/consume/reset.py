@@ -187,7 +187,7 @@ def _dead_letter(context: JobContext, group: str, topics: Collection[str], dry_r
 
 def _warn_of_retries(context: JobContext, group: str, topics: Collection[str]) -> int:
     """Warn of the waiting retries that the group keeps, and return their number."""
-    waiting = count_waiting(context.store.snapshot(), group, topics)
+    waiting = count_waiting(context.store.snapshot(), group, topics, with_cancelled=False)
     for topic, retries in waiting.items():
         command = _command(
             context, "reset_offsets", "--group", group, "--topic", topic, "--dead-letter-retries"
@@ -203,7 +203,7 @@ def _warn_of_uncopied(
     context: JobContext, snapshot: Snapshot, source: str, group: str, topics: Collection[str]
 ) -> None:
     """Warn of the messages that a clone never receives, because its source has passed them but still retries them."""
-    for topic, retries in count_waiting(snapshot, source, topics).items():
+    for topic, retries in count_waiting(snapshot, source, topics, with_cancelled=False).items():
         where = waiting_predicate(snapshot, source, topic, retries.origins)
         redrive = _command(context, "redrive", "--to-topic", retry_topic(group))
         context.warn(

@@ -35,6 +35,7 @@ from commitlake.schemas import CONSUMER_OFFSETS, QUEUE_LOCKS
 from tests.harness import START_MS, raw
 from tests.messaging.consume.listeners import Listeners
 from tests.messaging.consume.test_group_agrees_with_the_model import FAILURES, overtaken
+from tests.storage.log.test_cancelled import cancel_records
 from tests.storage.store.test_snapshot import expect_jobs
 from tests.stored import table_rows
 
@@ -205,6 +206,13 @@ def test_resets_report_waiting_retries_and_give_working_commands(shop):
     store.job("dispatch", LATER_MS)
     assert shop.consume("refunds") == ["other", "other due"]
     assert shop.consume("orders") == ["delayed", "due", "pop"]
+
+
+def test_reset_announces_no_cancelled_retry(shop):
+    shop.append(*[("orders", body, RETRY) for body in ("cancelled", "cancelled elsewhere", "due")])
+    first, second, _ = (row.physical_offset for row in shop.store.rows())
+    cancel_records(shop.store.store, START_MS, (first, "g"), (second, "h"))
+    assert shop.job("reset_offsets", "orders", "--to-offset", 0).result["retries"] == 2
 
 
 def test_unsubscribing_ends_a_topic_s_lag_and_retries_on_master_and_slave(shop, tmp_path: Path):

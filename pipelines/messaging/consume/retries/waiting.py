@@ -23,6 +23,7 @@ from commitlake.pipelines.messaging.consume.queues.assignment import all_queues_
 from commitlake.pipelines.messaging.consume.retries.survey import RetryRouting, needs_survey, plan_survey
 from commitlake.pipelines.messaging.delay.deliver import FOLLOWER as DELIVERY
 from commitlake.pipelines.messaging.retry.operation import commit_send_backs
+from commitlake.pipelines.messaging.retry.redrive import without_cancelled
 from commitlake.pipelines.messaging.retry.send_back import DEAD_LETTER, claim_of
 from commitlake.pipelines.messaging.retry.send_back_plan import FailedMessages
 from commitlake.pipelines.reading.query.queues import awaiting_dispatch, read_queues
@@ -67,10 +68,18 @@ class WaitingRetries:
         return f"{total} ({self.delayed:,} delayed, {self.queued:,} due)"
 
 
-def count_waiting(snapshot: Snapshot, group: str, topics: Collection[str]) -> dict[str, WaitingRetries]:
-    """Count a group's waiting retries per topic. Topics without any are left out."""
+def count_waiting(
+    snapshot: Snapshot, group: str, topics: Collection[str], *, with_cancelled: bool = True
+) -> dict[str, WaitingRetries]:
+    """Count a group's waiting retries per topic. Topics without any are left out.
+
+    Args:
+        with_cancelled: Also count those that the group has yet to pass, but will not receive.
+    """
     if (rows := _waiting_rows(snapshot, group, topics)) is None:
         return {}
+    if not with_cancelled:
+        rows = without_cancelled(snapshot, rows.withColumn("group", F.lit(group)))
     is_delayed = F.col("claim") == SETTLE
     # Collects one row per topic.
     counts = rows.groupBy("origin").agg(F.count_if(is_delayed), F.count_if(~is_delayed)).collect()
@@ -209,8 +218,8 @@ def _waiting_rows(
 ) -> DataFrame | None:
     """Return a group's waiting retries of all topics, and those in the POP retry topics of `topics`.
 
-    The columns are `segment`, `source_offset` (the record's own offset), `reconsume_times`, `origin` and the `claim` that
-    ends the wait. None if `skips_empty` and metadata shows that there are none.
+    The columns are `segment`, `source_offset` (the record's own offset), `origin_offset`, `reconsume_times`, `origin` (a
+    topic) and the `claim` that ends the wait. None if `skips_empty` and metadata shows that there are none.
     """
     committed, log_offsets = _pinned_offsets(snapshot, group), read_log_offsets(snapshot)
     names = sorted({name for topic in topics for name in retry_topics_of(snapshot, group, topic)})
@@ -283,6 +292,7 @@ def _described(rows: DataFrame, claim: Column) -> DataFrame:
     return rows.select(
         "segment",
         F.col("physical_offset").alias("source_offset"),
+        F.coalesce("origin_offset", "physical_offset").alias("origin_offset"),
         "reconsume_times",
         "origin",
         claim.alias("claim"),
