@@ -19,6 +19,7 @@ from tests.model.log import (
 
 TIMER_TOPIC, HALF_TOPIC = "rmq_sys_wheel_timer", "RMQ_SYS_TRANS_HALF_TOPIC"
 OP_TOPIC, DISCARD_TOPIC = "RMQ_SYS_TRANS_OP_HALF_TOPIC", "TRANS_CHECK_MAX_TIME_TOPIC"
+CANCELLATION_TOPIC = "rmq_sys_commitlake_cancel"
 LEVELS = [int(level[:-1]) * UNITS_MS[level[-1]] for level in DELAY_LEVELS.split(" ")]
 PRECISION_MS, TIME_OUT_MS, CHECK_MAX = 1_000, 6_000, 15
 CHECK_INTERVAL_MS = 30_000
@@ -42,6 +43,11 @@ class Row:
     @property
     def properties(self) -> dict[str, str]:
         return read_properties(self.message.properties)
+
+    @property
+    def name(self) -> tuple[str, str]:
+        """The topic and unique key with which it was put."""
+        return self.properties.get("REAL_TOPIC", self.message.topic), self.properties["UNIQ_KEY"]
 
     @property
     def origin(self) -> int:
@@ -93,37 +99,55 @@ class StoreModel:
     def put(self, given: list[dict[str, Any]], now: int) -> None:
         """Carry out the requests to cancel by key, and then append the rows.
 
-        A request hits the pending timers, and the earlier ones of its put. Those are withdrawn, as the request itself is.
+        A request withdraws the earlier rows of its put, as it does itself. It then hits the pending timers, and last the
+        messages that have reached their topics.
         """
-        given, records = [dict(row) for row in given], dict[tuple[str, str, int, bool], None]()
+        given, timers, names = [dict(row) for row in given], dict[tuple[str, str, int], int](), set()
         pending, end = self.pending_timers(), self.log.next_offset
         for place, request in enumerate(given):
             if "cancel_unique_key" not in request or "deliver_at_ms" in request:
                 continue
             name, request["is_withdrawn"] = (request["topic"], request["cancel_unique_key"]), True
-            slots = [
-                (row.due_ms or 0, True)
-                for row in pending
-                if (row.properties["REAL_TOPIC"], row.properties["UNIQ_KEY"]) == name
-            ]
+            names.add(name)
+            for due in sorted(row.due_ms or 0 for row in pending if row.name == name):
+                timers.setdefault((*name, due), place)
             for row in given[:place]:
-                at = requested_time(row, now)
-                if (row["topic"], row["unique_key"]) == name and at is not None and at > now:
+                if (row["topic"], row["unique_key"]) == name and "cancel_unique_key" not in row:
                     row["is_withdrawn"] = True
-                    slots.append((slot_start(at) + PRECISION_MS, False))
-            records |= dict.fromkeys((*name, *slot) for slot in sorted(slots))
-        self._put_all(
-            [
-                {
-                    "topic": topic, "cancel_unique_key": key, "deliver_at_ms": due, "body": "", "is_resolved": True,
-                    "unique_key": f"CANCEL-BEFORE-{end}-{'x' * 16}{number}" if is_stored else "x" * 32,
-                    "is_withdrawn": not is_stored,
-                }
-                for number, (topic, key, due, is_stored) in enumerate(records)
-            ],
-            now,
-        )  # fmt: skip
+        withdrawals = [
+            (
+                row["topic"],
+                row["unique_key"],
+                slot_start(requested_time(row, now)) + PRECISION_MS,
+                "x" * 32,
+                True,
+            )
+            for row in given
+            if row.get("is_withdrawn") and "cancel_unique_key" not in row
+        ]
+        records = [
+            (*timer, f"CANCEL-BEFORE-{end}-{'x' * 16}-{place}-{timer[2]}", False)
+            for timer, place in timers.items()
+        ]
+        fields = ("topic", "cancel_unique_key", "deliver_at_ms", "unique_key", "is_withdrawn")
+        for rows in (withdrawals, records):
+            self._put_all(
+                [dict(zip(fields, each, strict=True), body="", is_resolved=True) for each in rows], now
+            )
+        self._cancel_arrived(names, now)
         self._put_all(given, now)
+
+    def _cancel_arrived(self, names: set[tuple[str, str]], now: int) -> None:
+        """No group has consumed anything, so each such message is cancelled, and its last backoff is settled."""
+        for first in [row for row in self.rows if row.source_offset is None and row.name in names]:
+            own = [row for row in self.rows if row.origin == first.origin]
+            if all(row.message.topic == TIMER_TOPIC for row in own) or self.is_claimed(first, "cancel"):
+                continue
+            empty = Message(CANCELLATION_TOPIC, born_timestamp=first.message.born_timestamp)
+            self.copy(first, "cancel", "cancel", now, empty)
+            for backoff in [row for row in own if is_parked(row) and not self.is_claimed(row)][-1:]:
+                settling = replace(empty, flag=1, prepared_transaction_offset=backoff.physical_offset)
+                self.copy(backoff, "cancel", "settle", now, settling)
 
     def pending_timers(self) -> list[Row]:
         timers = [row for row in self.rows if row.message.topic == TIMER_TOPIC and not self.is_claimed(row)]
@@ -380,7 +404,10 @@ def is_parked(row: Row) -> bool:
 def requested_time(row: dict[str, Any], now: int) -> int | None:
     if "cancel_unique_key" in row and "deliver_at_ms" not in row:
         return now - PRECISION_MS
-    return row.get("deliver_at_ms") or (now + row["delay_ms"] if "delay_ms" in row else None)
+    time = row.get("deliver_at_ms") or (now + row["delay_ms"] if "delay_ms" in row else None)
+    if row.get("is_withdrawn") and "cancel_unique_key" not in row:
+        return max(time or 0, now - PRECISION_MS)
+    return time
 
 
 def slot_start(time: int) -> int:

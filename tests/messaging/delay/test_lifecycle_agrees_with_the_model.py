@@ -172,11 +172,14 @@ class History:
         stored = {row.properties["UNIQ_KEY"] for row in self.model.pending_timers()}
         own = {row["unique_key"] for row in rows}
         keys = sorted((stored | own) & self.timers.keys())
-        chosen = self.chance.sample(keys, min(3, len(keys)))
+        arrived = [row.name[1] for row in self.model.rows if row.message.topic in ("T", "U")]
+        chosen = (
+            self.chance.sample(keys, min(3, len(keys))) + [key for key in arrived if key in self.timers][-2:]
+        )
         return rows + [row for key in chosen for row in self.replacement(key)]
 
     def replacement(self, key: str) -> list[dict[str, Any]]:
-        """Cancel a timer by its key, send it again for the same time, or do both."""
+        """Cancel a timer by its key, even if it was delivered, send it again for the same time, or do both."""
         topic, time = self.timers[key]
         self.number += 1
         request = {"topic": topic, "cancel_unique_key": key, "unique_key": f"k{self.number - 1}", "body": ""}

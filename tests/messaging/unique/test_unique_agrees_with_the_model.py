@@ -74,3 +74,6 @@ def test_unique_topic_agrees_with_the_model(spark, new_store, tmp_path, seed_and
             if each.topic == "T" and "UNIQ_KEY" in (properties := read_properties(each.properties))
         ]
         assert sorted(stored) == sorted(model.arrived), step
+    callable_keys = store.message_states.where("state = 'stored'").select("unique_key").collect()
+    expected = [each.key for each in model.with_state("arrived") if not each.is_cancelled]
+    assert sorted(row.unique_key for row in callable_keys) == sorted(expected)
