@@ -147,8 +147,8 @@ class StoreHarness:
     def by_key(self, key: str) -> list[Any]:
         return [row for row in self.rows() if read_properties(row.properties).get("UNIQ_KEY") == key]
 
-    def assert_log_invariants(self) -> None:
-        """Check that offsets have no gaps, sizes add up, claims are unique and nothing was delivered early."""
+    def assert_log_invariants(self, hurried: int = 0) -> None:
+        """Check that offsets have no gaps, sizes add up, claims are unique and only `hurried` retries came early."""
         rows, segment_bytes = self.rows(), int(self.store.settings["mappedFileSizeCommitLog"])
         offset, queues = 0, dict[tuple[str, int], int]()
         for row in rows:
@@ -170,5 +170,6 @@ class StoreHarness:
                 source = by_offset[row.source_offset]
                 is_first = source.origin_offset is None
                 assert row.origin_offset == (source.physical_offset if is_first else source.origin_offset)
-                if row.purpose == "deliver":
-                    assert row.store_timestamp >= source.due_ms
+                if row.purpose == "deliver" and row.store_timestamp < source.due_ms:
+                    hurried -= 1
+                    assert hurried >= 0

@@ -53,8 +53,11 @@ def by_number(message):
     note(message)
     if os.path.exists(OUTAGE):
         with open(OUTAGE) as outage, open(NOTES) as notes:
-            calls, hold_ms = json.load(outage)
-            if len(notes.readlines()) > calls:
+            topic, calls, stalled, hold_ms = json.load(outage)
+            if [int(message.body), message.reconsume_times] == [stalled, 0]:
+                time.sleep(0.5)
+                raise RetryLater(hold_ms / 1000)
+            if stalled is None and message.topic == topic and len(notes.readlines()) > calls:
                 raise RetryLater(hold_ms / 1000)
     rest = int(message.body) % 3
     fails = rest == 0 or (rest == 1 and message.reconsume_times == 0)
@@ -117,9 +120,12 @@ class Listeners:
         return f"listeners_of_a_test:{listener}"
 
     @contextmanager
-    def outage(self, calls: int, hold_ms: int) -> Iterator[None]:
-        """Make `by_number` raise RetryLater after some calls, counted since the last `handed`."""
-        self._outage.write_text(json.dumps([calls, hold_ms]))
+    def outage(self, topic: str, hold_ms: int, calls: int = 0, stalled: int | None = None) -> Iterator[None]:
+        """Make `by_number` raise RetryLater in a topic after some calls, counted since the last `handed`.
+
+        With `stalled`, only that message's call raises it, after a while in which other threads continue.
+        """
+        self._outage.write_text(json.dumps([topic, calls, stalled, hold_ms]))
         yield
         self._outage.unlink()
 

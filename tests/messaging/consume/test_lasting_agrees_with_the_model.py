@@ -16,12 +16,20 @@ from commitlake.pipelines.messaging.consume.run import PollLimits
 from commitlake.pipelines.workflows.repeating.schedule import Schedule
 from tests.messaging.consume.instances import RunningInstances, settle
 from tests.messaging.consume.listeners import Listeners
-from tests.messaging.consume.test_group_agrees_with_the_model import QUEUES, TOPICS, History
-from tests.model.group import HOLD_MS, RETRY
+from tests.messaging.consume.test_group_agrees_with_the_model import (
+    MAX_AGE_MS,
+    QUEUES,
+    THREADS,
+    TOPICS,
+    History,
+)
+from tests.model.group import HOLD_MS, OPEN, RETRY, Options
 
 
 class LastingHistory(History):
     """Each topic has a lasting consumer. Between their polls, half of the steps add a message that does not fail."""
+
+    OPTIONS = (Options(newest_only=True), Options(MAX_AGE_MS))
 
     def __init__(self, store, listeners, seed, tail=None):
         self.consumers, self.tail = {}, tail
@@ -34,6 +42,25 @@ class LastingHistory(History):
             self.happen(self.put([self.chance.choice(QUEUES)]))
             self.happen(self.consume())
 
+    def cancellable(self, topic):
+        """The others may have had calls that are not committed yet, so that the command would count them."""
+        return [number for number in super().cancellable(topic) if self.model.state(number) in OPEN]
+
+    def before_jump(self, queues):
+        stored = read_offsets(self.store.store.snapshot(), "g")
+        for queue in queues:
+            self.model.lose_uncommitted(queue, stored[queue].next_offset if queue in stored else 0)
+
+    def arguments(self, topic):
+        options = self.OPTIONS[TOPICS.index(topic)]
+        return {
+            "topic": topic,
+            "max_reconsume_times": 2,
+            "max_age": options.max_age_ms and f"{options.max_age_ms}ms",
+            "newest_only": options.newest_only,
+            "consume_threads": THREADS if topic == TOPICS[1] else 1,
+        }
+
     def consume(self, is_plain=False):
         clock = self.clock()
         self.note(f"a poll of each consumer at {clock}")
@@ -41,9 +68,9 @@ class LastingHistory(History):
         def poll_all():
             if self.tail is None or self.chance.random() < 0.2:
                 self.store.job("dispatch", clock)
-            for topic in TOPICS:
+            for topic, options in zip(TOPICS, self.OPTIONS, strict=True):
                 self.poll(topic, clock)
-                self.settled_calls([topic], [*QUEUES, RETRY], clock)
+                self.settled_calls([topic], [*QUEUES, RETRY], clock, options)
 
         return (poll_all,)
 
@@ -54,7 +81,7 @@ class LastingHistory(History):
         if topic not in self.consumers:  # as after a restart
             run = Run("consume", self.store.store.uri, clock, quiet=True)
             listener = self.listeners.name("by_number")
-            arguments = ConsumerArguments(group="g", topic=topic, listener=listener, max_reconsume_times=2)
+            arguments = ConsumerArguments(group="g", listener=listener, **self.arguments(topic))
             self.consumers[topic] = run, LongRunningConsumer(run, arguments, Schedule(1), tail=self.tail)
         run, consumer = self.consumers[topic]
         run.fixed_now_ms = clock
@@ -65,6 +92,8 @@ class LastingHistory(History):
 
 class RebalancingHistory(LastingHistory):
     """Each topic has up to three instances that rebalance. Before their polls, one of them joins, stops or is killed."""
+
+    OPTIONS = (Options(MAX_AGE_MS), Options())  # `newest_only` needs one instance
 
     def __init__(self, store, listeners, seed, monkeypatch):
         self.group = RunningInstances(store.store, monkeypatch)
@@ -90,8 +119,8 @@ class RebalancingHistory(LastingHistory):
             self.kill(instances.pop(self.chance.randrange(len(instances))))
         if change == "join":
             listener = self.listeners.name("by_number")
-            options = {"client_id": self.chance.choice("abc"), "max_reconsume_times": 2}
-            instances.append(self.group.start(listener, topic=topic, now_ms=clock, rebalance=True, **options))
+            options = {"client_id": self.chance.choice("abc"), **self.arguments(topic)}
+            instances.append(self.group.start(listener, now_ms=clock, rebalance=True, **options))
             instances[-1].poll()  # as in the model, the topic is subscribed from now on
         settle(*self.chance.sample(instances, len(instances)))
         shares = [[queue_id for name, queue_id in instance.held if name == topic] for instance in instances]
@@ -100,11 +129,7 @@ class RebalancingHistory(LastingHistory):
 
     def kill(self, instance):
         """Only a kill repeats messages: those after the committed offsets of the instance's own queues."""
-        stored = read_offsets(self.store.store.snapshot(), "g")
-        for queue in set(QUEUES).intersection(instance.held):
-            committed = stored[queue].next_offset if queue in stored else 0
-            assert committed <= self.model.offsets.get(queue, 0)
-            self.model.offsets[queue] = committed
+        self.before_jump(set(QUEUES).intersection(instance.held))
         instance.kill()
 
 
