@@ -12,6 +12,8 @@ After each step, it checks that:
 - An inferred column has a wider type only if a message needed it.
 - No file, current or replaced, holds data of a `complete` erasure.
 - Listeners and brokers get each message once, unless the step was killed.
+- No cancelled order is called, redriven or published, and a redrive appends one copy per message and target.
+- Once an order is cancelled, `message_states` equals the model's record of calls after each cancel, consume and publish.
 
 A kill aborts a step before or after one of its commits. Each table and the backup must then be in its old or new state, and
 the step is repeated.

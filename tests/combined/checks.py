@@ -11,11 +11,22 @@ from tests.combined import files
 from tests.combined.messages import SEGMENT_BYTES, body_of, number_of
 from tests.combined.rows import columns_of, event_fields, order_fields
 from tests.combined.system import Report
-from tests.model.deployment import EVENTS, ORDERS, SEGMENT_RECORDS, Change, Deployment, Replica, Target
+from tests.model.deployment import (
+    CANCELLATIONS,
+    EVENTS,
+    GROUP,
+    ORDERS,
+    Change,
+    Deployment,
+    Record,
+    Replica,
+    Target,
+)
 from tests.model.events import EVENTS_TABLE, widened_types
 from tests.model.feed import DATABASE, TABLES, VISITS, Feed, changes_in
 from tests.model.operations import Publish
 from tests.model.operations.base import Operation, Outcome
+from tests.model.states import PASSED, RETURNED, messages, states
 
 Violations = Iterator[tuple[str, str]]
 BLANK, COMPLETE = "blank", {"complete"}
@@ -34,21 +45,9 @@ def backup(model: Deployment, directory: Path) -> Violations:
 
 
 def _log(store: Replica, directory: Path) -> Violations:
-    rows = sorted(
-        files.read_table(directory / store.name / "commitlog"), key=lambda row: row["physical_offset"]
-    )
-    found = [
-        (row["physical_offset"] // SEGMENT_BYTES, row["topic"], row["body"] if any(row["body"]) else BLANK)
-        for row in rows
-    ]
-    expected = [
-        (
-            index // SEGMENT_RECORDS,
-            each.topic,
-            body_of(each.changes, each.topic).encode() if each.has_content else BLANK,
-        )
-        for index, each in store.retained()
-    ]
+    rows, segments = files.read_log(directory / store.name), store.segments()
+    found = [(row["physical_offset"] // SEGMENT_BYTES, row["topic"], _stored_content(row)) for row in rows]
+    expected = [(segments[index], each.topic, _content(each)) for index, each in store.retained()]
     if found != expected:
         pairs = enumerate(zip_longest(found, expected), store.start)
         differences = (
@@ -57,6 +56,18 @@ def _log(store: Replica, directory: Path) -> Violations:
         yield f"log of {store.name}", "; ".join(differences)
     else:
         yield from _queues(store, [row["queue_id"] for row in rows])
+
+
+def _stored_content(row: dict) -> bytes | str:
+    if row["topic"] == CANCELLATIONS:
+        return row["claim"]
+    return row["body"] if any(row["body"]) else BLANK
+
+
+def _content(record: Record) -> bytes | str:
+    if record.topic == CANCELLATIONS:
+        return f"cancel:{record.cancelled_in}" if record.cancelled_in else "cancel"
+    return body_of(record.changes, record.topic).encode() if record.has_content else BLANK
 
 
 def _queues(store: Replica, queue_ids: list[int]) -> Violations:
@@ -74,7 +85,42 @@ def _describe(record) -> str:
     if record is None:
         return "absent"
     segment, topic, body = record
-    return f"{BLANK if body == BLANK else f'message {number_of(body)}'} of {topic} in segment {segment}"
+    return (
+        f"{body if isinstance(body, str) else f'message {number_of(body)}'} of {topic} in segment {segment}"
+    )
+
+
+def message_states(model: Deployment, directory: Path, rows: list[tuple[int, str | None, str]]) -> Violations:
+    """The view equals the model's record of calls, for each order that is neither erased nor expired.
+
+    Args:
+        rows: The view's `physical_offset`, `group` and `state`.
+    """
+    store = model.master
+    offsets = (row["physical_offset"] for row in files.read_log(directory / store.name))
+    numbers = {offset: each.number for offset, (_, each) in zip(offsets, store.retained(), strict=False)}
+    found = Counter(
+        (numbers.get(offset), group, state)
+        for offset, group, state in rows
+        if state not in ("erased", "expired")
+    )
+    expected = Counter(
+        (store.log[message[0]].number, group, "redriven" if state == RETURNED else state)
+        for message in messages(store)
+        for group, state in states(store, message).items()
+    )
+    missing, extra = expected - found, found - expected
+    # No rule names the state of an order that a group has passed for another reason. But no listener has consumed it.
+    for number, group, _ in [each for each in missing.elements() if each[2] == PASSED]:
+        allowed = (each for each in +extra if each[:2] == (number, group) and each[1:] != (GROUP, "consumed"))
+        if other := next(allowed, None):
+            extra[other] -= 1
+            missing[number, group, PASSED] -= 1
+    if +missing or +extra:
+        yield (
+            "message_states",
+            f"lacks {list(missing.elements())}, and should not have {list(extra.elements())}",
+        )
 
 
 def targets(model: Deployment, directory: Path, earlier: Deployment | None = None) -> Violations:
@@ -182,8 +228,8 @@ def erasures(model: Deployment, directory: Path) -> Violations:
     for reporter, stores in reach:
         complete = [
             day
-            for day, states in files.erasure_states(directory / reporter.name).items()
-            if states == COMPLETE
+            for day, reported in files.erasure_states(directory / reporter.name).items()
+            if reported == COMPLETE
         ]
         forbidden = {change.secret for day in complete for change in model.forbidden.get(day, ())}
         for place in [*(store.name for store in stores), *model.targets_of(*stores)] if forbidden else ():
@@ -208,15 +254,17 @@ def outcome(
     # A killed run takes its count with it.
     if report.lost > expected.lost or (report.lost < expected.lost and not report.was_killed):
         yield "lost upstream", f"{report.lost}, expected {expected.lost}"
+    if report.cancelled != expected.cancelled and not (report.was_killed and report.cancelled == 0):
+        yield "cancelled", f"{report.cancelled}, expected {expected.cancelled}"
     if expected.lag is not None and report.lag not in expected.lag:
         yield "lag", f"{report.lag}, expected {expected.lag}"
     if expected.warns and not (report.has_warned or report.was_killed):
         yield "warnings", "none"
-    states = files.erasure_states(directory / model.master.name)
+    recorded = files.erasure_states(directory / model.master.name)
     # An erasure that is repeated after a recovery may find nothing, and is then not recorded.
-    unrecorded = {each.day for each in model.master.erasures if not each.messages} - states.keys()
+    unrecorded = {each.day for each in model.master.erasures if not each.messages} - recorded.keys()
     if waiting := {
-        day: states.get(day) for day in expected.completed - unrecorded if states.get(day) != COMPLETE
+        day: recorded.get(day) for day in expected.completed - unrecorded if recorded.get(day) != COMPLETE
     }:
         yield "incomplete erasures", f"by day, {waiting}"
 

@@ -32,6 +32,10 @@ def read_table(table: Path) -> list[dict[str, Any]]:
     return [row for path in paths for row in pq.ParquetFile(path).read().to_pylist()]
 
 
+def read_log(store: Path) -> list[dict[str, Any]]:
+    return sorted(read_table(store / "commitlog"), key=lambda row: row["physical_offset"])
+
+
 def column_types(table: Path) -> dict[str, object]:
     return {each["name"]: each["type"] for each in json.loads(DeltaTable(table).schema().to_json())["fields"]}
 

@@ -8,7 +8,8 @@ from tests.combined.feed_messages import canal_message, debezium_message
 from tests.combined.rows import event_fields, order_fields
 from tests.model.deployment import BINLOG, CDC, EVENTS, ORDERS, SEGMENT_RECORDS, Change, Schema
 
-# Bodies are padded so that a segment holds SEGMENT_RECORDS records, whatever their properties.
+# Bodies are padded so that a segment holds SEGMENT_RECORDS records, whatever their properties. The rest is for
+# cancellations.
 RECORD_BYTES, BODY_BYTES = 4_096, 3_100
 SEGMENT_BYTES = SEGMENT_RECORDS * RECORD_BYTES
 SELECT = "SELECT number, item.* FROM topic_orders LATERAL VIEW explode(items) AS item"

@@ -12,9 +12,9 @@ from tests.brokers.remoting.fake_cluster import fake_cluster
 from tests.combined import checks
 from tests.combined.system import System
 from tests.lake.marking import marking_small_tables
-from tests.model.deployment import Deployment
+from tests.model.deployment import CANCELLATIONS, Deployment
 from tests.model.generator import apply
-from tests.model.operations import Erase, Sync
+from tests.model.operations import Cancel, Consume, Erase, Publish, Sync
 from tests.model.operations.base import Operation
 
 
@@ -79,4 +79,7 @@ def _run_step(system: System, model: Deployment, step: Operation) -> dict[str, s
     violations |= checks.feed_problems(model, report)
     violations |= checks.bad_values(model, directory)
     violations |= checks.inferred_types(model, directory)
+    # The view takes seconds, so it is read only where calls meet cancellations.
+    if isinstance(step, Cancel | Consume | Publish) and model.master.readable(CANCELLATIONS):
+        violations |= checks.message_states(model, directory, system.message_states())
     return violations

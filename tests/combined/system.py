@@ -25,7 +25,7 @@ from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG
 from tests.brokers.remoting.fake_cluster import FakeCluster
 from tests.combined import files
-from tests.combined.messages import DELETE_WHERE, SEGMENT_BYTES, SELECT, body_of, ddl_of, listener
+from tests.combined.messages import DELETE_WHERE, SEGMENT_BYTES, SELECT, body_of, ddl_of, listener, number_of
 from tests.combined.rows import buyer
 from tests.combined.upstream import Upstream
 from tests.histories import SHORT, cut_everything
@@ -43,6 +43,7 @@ from tests.model.deployment import (
     Schema,
 )
 from tests.model.feed import DATABASE, DEBEZIUM_FEED, FEED, VISITS
+from tests.model.log import read_properties
 from tests.model.operations.base import Operation
 from tests.model.operations.recovery import Recovery
 from tests.model.operations.targets import Refresh
@@ -89,6 +90,7 @@ class Report:
 
     delivered: list[int]
     lost: int = 0
+    cancelled: int = 0
     was_killed: bool = False
     lag: int | None = None
     has_warned: bool = False
@@ -276,8 +278,31 @@ class System:
         self._report_lag()
 
     def redrive(self, step: steps.Redrive) -> None:
-        self.master.redrive("startswith(topic, '%DLQ%')", all_groups=True, now_ms=self.now_ms)
+        if step.all_groups:
+            self.master.redrive("startswith(topic, '%DLQ%')", all_groups=True, now_ms=self.now_ms)
+        else:
+            self.master.redrive(f"topic = '{ORDERS}' OR startswith(topic, '%')", now_ms=self.now_ms)
         self.master.redrive("contains(topic, '%DLQ%')", group_only=True, now_ms=self.now_ms)
+
+    def cancel(self, step: steps.Cancel) -> None:
+        rows = files.read_log(files.local_path(self.master.uri))
+        properties = [
+            read_properties(row["properties"])
+            for row in rows
+            if any(row["body"]) and number_of(row["body"]) in step.numbers
+        ]
+        if step.by_key:
+            selection = {"unique_keys": sorted({each["UNIQ_KEY"] for each in properties})}
+        else:
+            # These keys are personal data, so a later erasure also shows that the condition was not stored.
+            keys = ", ".join(sorted({repr(each["KEYS"].split()[0]) for each in properties}))
+            selection = {"where": f"arrays_overlap(keys, array({keys}))"}
+            selection |= {"group": step.group, "all_groups": step.group is None}
+        self.report.cancelled = self.master.cancel(ORDERS, **selection, now_ms=self.now_ms).cancelled
+
+    def message_states(self) -> list[tuple[int, str | None, str]]:
+        rows = self.master.message_states.where(f"topic = '{ORDERS}'")
+        return [tuple(row) for row in rows.select("physical_offset", "group", "state").collect()]
 
     def change_schema(self, step: steps.ChangeSchema) -> None:
         self._record_schemas(self.master, [step.schema])

@@ -10,12 +10,12 @@ from tests.model.deployment import Deployment
 from tests.model.generator import scripted_steps
 from tests.model.operations import OPERATIONS
 
-# Each run has a seed, which chooses the arguments, and its operations. `!` marks a kill.
+# Each run has a seed, which chooses the arguments, and its operations. `!` marks a kill, and `:` a variant.
 SHORT_RUNS = {
     "take_over_after_failover_and_restore": (
         7893,
-        "archive cut consume redrive! append upsert! replicate promote backup change_schema erase take_over! put restore "
-        "take_over append upsert",
+        "archive cut consume redrive:all! append upsert! replicate promote backup change_schema erase take_over! put "
+        "restore take_over append upsert",
     ),
     "expiry_then_recovery": (
         8537,
@@ -25,11 +25,11 @@ SHORT_RUNS = {
     "restore_then_expiry": (
         1433,
         "put publish! backup put append restore take_over erase retention! archive expire_topic change_schema maintain "
-        "upsert redrive put consume publish",
+        "upsert redrive:all put consume publish",
     ),
     "failover_and_failback": (
         4301,
-        "archive! change_schema archive replicate! publish upsert consume redrive promote! redrive replicate "
+        "archive! change_schema archive replicate! publish upsert consume redrive:all promote! redrive:all replicate "
         "expire_topic maintain archive retention publish take_over promote",
     ),
     "planned_failover": (7, "put replicate put consume change_schema erase promote! put consume replicate"),
@@ -37,7 +37,7 @@ SHORT_RUNS = {
         678,
         "put change_schema replicate consume! put publish archive change_schema backup erase upsert promote consume put",
     ),
-    "erasure_of_a_lost_records_copy": (3, "put backup consume redrive publish erase restore archive"),
+    "erasure_of_a_lost_records_copy": (3, "put backup consume redrive:all publish erase restore archive"),
     "take_over_after_erasure_and_expiry": (
         41,
         "binlog put binlog feed upsert replicate promote erase retention take_over",
@@ -49,7 +49,7 @@ SHORT_RUNS = {
     "bad_values": (812, "put put upsert append erase upsert retention change_schema upsert append"),
     "changing_queues": (
         2,
-        "put consume put resize! put delete_group! consume resize consume redrive archive publish replicate promote "
+        "put consume put resize! put delete_group! consume resize consume redrive:all archive publish replicate promote "
         "backup restore resize delete_group",
     ),
     "change_feed": (
@@ -59,8 +59,14 @@ SHORT_RUNS = {
     ),
     "sync": (
         262,
-        "drain sync purge put binlog upsert erase cut! retention append change_schema consume redrive publish archive feed "
-        "backup replicate sync! erase expire_topic promote take_over sync! maintain restore cut purge! sync resize drain!",
+        "drain cancel:all sync purge put binlog upsert erase cut! retention append change_schema consume redrive:all "
+        "publish archive feed backup replicate sync! erase expire_topic promote take_over sync! maintain restore cut "
+        "purge! sync resize delete_group drain! cancel:all",
+    ),
+    "cancellations": (
+        41,
+        "put publish:relay put cancel:relay! consume put upsert retention redrive:all cancel:billing consume put "
+        "cancel:keys! erase backup restore replicate promote consume redrive:failed consume publish:relay publish:replay",
     ),
 }
 

@@ -22,6 +22,18 @@ SITUATIONS = {
     "a group reads queues that were hidden",
     "a redrive returns a message to its queue",
     "a redrive meets a key in two queues",
+    "a group gets an order that was redriven to it alone",
+    *(f"orders are cancelled {scope}" for scope in ("by key", "in one group", "in all groups")),
+    *(
+        f"a cancellation meets a {state} order"
+        for state in ("stored", "waiting", "consumed", "dead_lettered", "redriven")
+    ),
+    *(f"a {reader} leaves out a cancelled order" for reader in ("group", "relay", "replay")),
+    "a redrive leaves out a cancelled dead letter",
+    *(
+        f"a cancellation outlasts {event}"
+        for event in ("its segment", "an erasure", "a restore", "a failover")
+    ),
     "a group with lag is deleted",
     "a deleted group resumes",
     "a replay runs",
@@ -49,6 +61,7 @@ SITUATIONS = {
     "maintain completes an erasure",
     "a purge deletes segments",
     "retention waits for a group",
+    "retention appends a cancellation again",
     "a slave is created after messages have expired",
     "a promotion meets an unreplicated erasure",
     "a promotion copies the rest of the log",

@@ -7,15 +7,18 @@ position in a log is an index into its list of records.
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import accumulate
 from typing import ClassVar
 
 from tests.model.bad_values import BadValues
 
-ORDERS, BINLOG, GROUP = "orders", "binlog", "billing"
+ORDERS, BINLOG, GROUP, RELAY = "orders", "binlog", "billing", "relay"
 # The cluster's topics that `sync` follows, in the order in which a round appends them.
 SYNCED = CDC, EVENTS = "cdc", "events"
 DEAD_LETTERS, UPSTREAM_DEAD_LETTERS = f"%DLQ%{GROUP}", "%DLQ%shipping"
-SEGMENT_RECORDS = 3
+RETRIES, CANCELLATIONS = f"%RETRY%{GROUP}", "rmq_sys_commitlake_cancel"
+# A segment has room for this many messages, and besides for at least this many cancellations.
+SEGMENT_RECORDS, SEGMENT_CANCELLATIONS = 3, 12
 PEOPLE, KEYS = 4, 6
 QUEUES = 2
 GRACE_DAYS = 7
@@ -76,7 +79,7 @@ class Schema:
 
 @dataclass(frozen=True)
 class Record:
-    """A message, or a copy of one, in a log or on a broker.
+    """A message, or a copy of one, in a log or on a broker. A record without changes is a cancellation.
 
     Attributes:
         day: When it was stored. With its position, that identifies it across failovers.
@@ -85,6 +88,8 @@ class Record:
         route: How a copy came about. Empty for an original.
         queue: Its queue, if it is an order and the manual determines that. Groups can read all other orders.
         shard: The sharding key with which it was put.
+        is_redrive: Whether a redrive has appended it.
+        cancelled_in: The group to which a cancellation of `source` applies. None for all.
         remainder: If it is erased, the other people's changes, which targets still apply.
         is_remainder_expired: Whether the store has since dropped those.
     """
@@ -98,14 +103,25 @@ class Record:
     route: str = ""
     queue: int | None = None
     shard: int | None = None
+    is_redrive: bool = False
+    cancelled_in: str | None = None
     is_erased: bool = False
     is_expired: bool = False
     remainder: tuple[Change, ...] = ()
     is_remainder_expired: bool = field(default=False, compare=False)
 
     @property
-    def number(self) -> int:
-        return self.changes[0].number
+    def number(self) -> int | None:
+        return self.changes[0].number if self.changes else None
+
+    @property
+    def owner(self) -> str | None:
+        """The group whose retry or dead letter it is."""
+        return self.topic.rpartition("%")[2] if self.topic.startswith("%") else None
+
+    @property
+    def is_dead(self) -> bool:
+        return self.topic.startswith("%DLQ%")
 
     @property
     def has_content(self) -> bool:
@@ -147,11 +163,13 @@ class Progress:
     Attributes:
         delivered: The positions that it was given.
         held: The positions that it has passed because their queues could not be read.
+        left_out: The positions that it has passed because they were cancelled.
     """
 
     position: int = 0
     delivered: frozenset[int] = frozenset()
     held: frozenset[int] = frozenset()
+    left_out: frozenset[int] = frozenset()
 
 
 def common_length(one: Sequence[Record], other: Sequence[Record]) -> int:
@@ -193,6 +211,21 @@ class Replica:
     def retained(self) -> list[tuple[int, Record]]:
         return list(enumerate(self.log))[self.start :]
 
+    def segments(self) -> list[int]:
+        """Return the number of each record's segment."""
+        counts = accumulate(each.topic != CANCELLATIONS for each in self.log)
+        return [(count - 1) // SEGMENT_RECORDS for count in counts]
+
+    def has_room_for(self, cancellations: int) -> bool:
+        """Return whether `segments` would stay true."""
+        segments = self.segments()
+        return segments.count(segments[-1]) + cancellations <= SEGMENT_RECORDS + SEGMENT_CANCELLATIONS
+
+    @property
+    def groups(self) -> set[str]:
+        """The groups that read the orders, unless they are deleted. Here, a group subscribes by its first read."""
+        return self.readers.keys() & {RELAY, *([GROUP] if self.has_group else [])}
+
     def readable(self, topic: str = ORDERS) -> list[tuple[int, Record]]:
         return [(index, each) for index, each in self.retained() if each.topic == topic and each.has_content]
 
@@ -209,6 +242,34 @@ class Replica:
         """Return the position of the record with which a record's lineage starts."""
         source = self.log[index].source
         return index if source is None else self.origin_of(source)
+
+    def message_of(self, index: int) -> int:
+        """Return the position of a record's original. An archived dead letter's is found by its id, while the log has it."""
+        origin = self.origin_of(index)
+        if not self.log[origin].is_dead:
+            return origin
+        number = self.log[origin].number
+        return next(
+            (at for at, each in self.readable() if each.number == number and each.source is None), origin
+        )
+
+    def is_cancelled(self, index: int, group: str | None) -> bool:
+        """Return whether a record is cancelled in a group or in all. Retention makes no difference to that."""
+        return any(
+            each.topic == CANCELLATIONS
+            and each.cancelled_in in (None, group)
+            and self.origin_of(each.source) == self.origin_of(index)
+            for each in self.log
+        )
+
+    def is_redriven(self, index: int) -> bool:
+        """Return whether a dead letter's message has since had a copy that is for its group, or for all."""
+        return any(
+            each.is_redrive
+            and each.owner in (None, self.log[index].owner)
+            and (each.source == index or self.message_of(at) == self.message_of(index))
+            for at, each in enumerate(self.log[index:], index)
+        )
 
     def erasure_days(self, record: Record) -> set[int]:
         return {each.day for each in self.erasures if record.number in each.messages}
@@ -227,26 +288,34 @@ class Replica:
         """Return whether an order is beyond the read queues. A replay reads the log, and sees it nevertheless."""
         return reader != "replay" and (record.queue or 0) >= self.read_queues
 
+    def _addressed_to(self, reader: str) -> list[tuple[int, Record]]:
+        """Return the orders, and those redriven to a group alone. Its retries end in the step that causes them."""
+        own = [(index, each) for index, each in self.readable(f"%RETRY%{reader}") if each.is_redrive]
+        return sorted(self.readable() + own)
+
+    def _may_get(self, reader: str, index: int) -> bool:
+        return not (self.is_hidden(reader, self.log[index]) or self.is_cancelled(index, reader))
+
     def waiting(self, reader: str) -> list[tuple[int, Record]]:
-        """Return the orders that a reader has yet to get, even if they are hidden."""
+        """Return the orders that a reader has yet to pass, even if they are hidden or cancelled."""
         progress = self.readers.get(reader, Progress())
         return [
             (index, each)
-            for index, each in self.readable()
+            for index, each in self._addressed_to(reader)
             if index >= progress.position or index in progress.held
         ]
 
     def unread(self, reader: str) -> list[tuple[int, Record]]:
-        return [(index, each) for index, each in self.waiting(reader) if not self.is_hidden(reader, each)]
+        return [(index, each) for index, each in self.waiting(reader) if self._may_get(reader, index)]
 
     def skipped(self, reader: str) -> list[tuple[int, Record]]:
         """Return the orders that expired unread on an earlier master. A reader may or may not get them from this one."""
         progress = self.readers.get(reader, Progress())
-        earlier = [(index, each) for index, each in self.readable() if index < progress.position]
+        earlier = [(index, each) for index, each in self._addressed_to(reader) if index < progress.position]
         return [
             (index, each)
             for index, each in earlier
-            if index not in progress.delivered | progress.held and not self.is_hidden(reader, each)
+            if index not in progress.delivered | progress.held and self._may_get(reader, index)
         ]
 
     def read(
@@ -262,7 +331,9 @@ class Replica:
         before = self.readers.get(reader, Progress())
         passed = before.held | set(range(before.position, len(self.log)))
         held = frozenset(index for index in passed if self.is_hidden(reader, self.log[index]))
-        self.readers[reader] = Progress(len(self.log), frozenset(before.delivered | chosen.keys()), held)
+        left_out = {index for index, _ in self.waiting(reader) if self.is_cancelled(index, reader)} - held
+        delivered = frozenset(before.delivered | chosen.keys())
+        self.readers[reader] = Progress(len(self.log), delivered, held, before.left_out | left_out)
         return list(chosen.values())
 
 
@@ -373,6 +444,7 @@ class Deployment:
         backup_of: The name of the master that wrote the backup.
         produced: Every change that a producer has sent.
         forbidden: By day of erasure, the changes that no file may hold once that erasure is complete.
+        events: The days of the steps that a cancellation has to outlast, with their kinds.
         situations: The noteworthy combinations that have occurred. See `coverage.SITUATIONS`.
     """
 
@@ -387,6 +459,7 @@ class Deployment:
     schemas: list[Schema] = field(default_factory=lambda: [Schema()])
     produced: list[Change] = field(default_factory=list)
     forbidden: dict[int, set[Change]] = field(default_factory=dict)
+    events: list[tuple[int, str]] = field(default_factory=list)
     situations: set[str] = field(default_factory=set)
 
     @property
@@ -415,6 +488,21 @@ class Deployment:
         is_erased = any(record.number in erasure.messages for erasure in self.master.erasures)
         self.master.log.append(replace(record, day=self.day, is_erased=is_erased, **changed))
         return len(self.master.log) - 1
+
+    def cancel(self, source: int, group: str | None) -> None:
+        self.append(Record((), CANCELLATIONS, source=source, cancelled_in=group))
+
+    def note_cancelled(self, effect: str, positions: Iterable[int], group: str | None) -> None:
+        """Note that a step leaves out cancelled records, and what their cancellations have been through."""
+        store = self.master
+        origins = {store.origin_of(index) for index in positions if store.is_cancelled(index, group)}
+        self.note(effect, origins)
+        for index, each in enumerate(store.log):
+            applies = each.topic == CANCELLATIONS and each.cancelled_in in (None, group)
+            if applies and store.origin_of(index) in origins:
+                events = {event for day, event in self.events if day > each.day}
+                for event in events | ({"its segment"} if index < store.start else set()):
+                    self.note(f"a cancellation outlasts {event}")
 
     def archive(self, name: str) -> int:
         """Append the new messages of an upstream topic to the master's log. Return the number of those that are lost."""
@@ -465,6 +553,7 @@ class Deployment:
         self.note("an erasure finds rows of expired messages", {row.number for row in rows} - messages)
         self.note("an erasure follows the dropping of lost rows", purge and LOST_ROWS in self.situations)
         self.forbidden[self.day] = set(changes)
+        self.events.append((self.day, "an erasure"))
         erasures = [*self.master.erasures, Erasure(self.day, people, changes, messages, self.schemas[-1])]
         for store in self.stores if purge else [self.master]:
             self.apply_erasures(store, erasures)

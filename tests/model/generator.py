@@ -10,7 +10,7 @@ from tests.model.operations import OPERATIONS
 from tests.model.operations.base import Operation, Outcome
 
 BY_NAME = {each.name: each for each in OPERATIONS}
-KILL_RATE = 0.25
+KILL_RATE, VARIANT_DRAWS = 0.25, 50
 # An operation is this many times less likely for each time that it has run more often than another.
 REPEAT_PENALTY = 4
 
@@ -30,7 +30,9 @@ def random_steps(model: Deployment, seed: int, count: int) -> Iterator[Operation
 
 
 def scripted_steps(model: Deployment, seed: int, script: str) -> Iterator[Operation]:
-    """Yield the operations that a script names, with random arguments. A name that ends in `!` is killed.
+    """Yield the operations that a script names, with random arguments. A word that ends in `!` is killed.
+
+    `name:variant` asks for arguments with that `Operation.variant`.
 
     Each step has its own random numbers, so adding one leaves the choices of other operations alone.
 
@@ -40,13 +42,14 @@ def scripted_steps(model: Deployment, seed: int, script: str) -> Iterator[Operat
     counts = Counter()
     for word in script.split():
         model.day += 1
-        name = word.removesuffix("!")
+        name, _, variant = word.removesuffix("!").partition(":")
         counts[name] += 1
         chance = Random(f"{seed}:{name}:{counts[name]}")
-        step = BY_NAME[name].choose(model, chance)
-        if step is None or (word != name and not step.can_be_killed):
+        drawn = (BY_NAME[name].choose(model, chance) for _ in range(VARIANT_DRAWS if variant else 1))
+        step = next((each for each in drawn if each and variant in ("", each.variant)), None)
+        if step is None or (word.endswith("!") and not step.can_be_killed):
             raise ValueError(f"Step {model.day}, {word}, is not possible with seed {seed}.")
-        yield step if word == name else _killed(step, chance)
+        yield _killed(step, chance) if word.endswith("!") else step
 
 
 def _killed(step: Operation, chance: Random) -> Operation:

@@ -3,6 +3,7 @@
 To add one, subclass `Operation`, list it in OPERATIONS, and give `tests.combined.system.System` a method of its `name`.
 """
 
+from tests.model.operations.cancel import Cancel
 from tests.model.operations.database import Binlog
 from tests.model.operations.maintenance import Cut, Erase, ExpireTopic, Maintain, Purge, Retention
 from tests.model.operations.messaging import Archive, Consume, Drain, Publish, Put, Redrive
@@ -13,6 +14,6 @@ from tests.model.operations.targets import ChangeSchema, RefreshAppend, RefreshF
 
 OPERATIONS = (
     *(Put, Drain, Archive, Publish, Consume, Redrive, ChangeSchema, RefreshAppend, RefreshUpsert, TakeOver),
-    *(Resize, DeleteGroup, Binlog, RefreshFeed, Sync),
+    *(Cancel, Resize, DeleteGroup, Binlog, RefreshFeed, Sync),
     *(Erase, Maintain, Cut, ExpireTopic, Retention, Purge, Replicate, Promote, Backup, Restore),
 )

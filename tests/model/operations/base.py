@@ -20,6 +20,7 @@ class Outcome:
         delivered: The numbers of the messages that a listener or the brokers get.
         lost: The upstream messages that are counted as lost.
         completed: The days of the erasures that it completes in the master.
+        cancelled: The number of messages that it cancels.
         lag: The possible lags of the consumer group afterwards, if the step reports one.
         warns: Whether it must warn of its effect on consumers.
     """
@@ -27,6 +28,7 @@ class Outcome:
     delivered: Sequence[int] = ()
     lost: int = 0
     completed: set[int] = field(default_factory=set)
+    cancelled: int = 0
     lag: range | None = None
     warns: bool = False
 
@@ -45,6 +47,11 @@ class Operation:
     writes: ClassVar[set[str]] = set()
     can_be_killed: ClassVar[bool] = True
     kill: float | None = field(default=None, kw_only=True)
+
+    @property
+    def variant(self) -> str:
+        """A word for its arguments, by which a script can ask for them."""
+        return ""
 
     @classmethod
     def choose(cls, model: Deployment, chance: Random) -> Self | None:

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, replace
 
-from tests.model.deployment import BINLOG, GROUP, ORDERS, SEGMENT_RECORDS, SYNCED, Deployment
+from tests.model.deployment import BINLOG, CANCELLATIONS, ORDERS, SYNCED, Deployment, Replica
 from tests.model.operations.base import TARGETS, Operation, Outcome
 
 
@@ -91,6 +91,8 @@ class ExpireTopic(Maintain):
 class Retention(Maintain):
     """`maintain` also deletes the segments that are at least `days` old.
 
+    It first appends again each of their cancellations whose message has a record in a later segment.
+
     Attributes:
         waits: The period is a setting, so retention waits for the groups. With `--retention-hours` it does not.
     """
@@ -108,13 +110,19 @@ class Retention(Maintain):
         if start <= model.master.start or passes_lake:
             return None
         # The model does not know whether a group has passed the orders that expired unread on an earlier master.
-        is_known = not any(model.master.skipped(group) for group in step.awaited(model))
+        is_known = not any(model.master.skipped(group) for group in model.master.groups)
         return replace(step, waits=is_known and chance.random() < 0.5)
 
     @staticmethod
-    def awaited(model: Deployment) -> set[str]:
-        """Return the subscribed groups, unless they are deleted. Here, a group subscribes by its first read."""
-        return model.master.readers.keys() & {"relay", *([GROUP] if model.master.has_group else [])}
+    def needed_cancellations(store: Replica, start: int) -> list[int]:
+        staying = [(store.origin_of(index), each) for index, each in store.retained() if index >= start]
+        origins = {origin for origin, each in staying if each.topic != CANCELLATIONS}
+        newest = {
+            (store.origin_of(index), each.cancelled_in): index
+            for index, each in store.retained()
+            if each.topic == CANCELLATIONS
+        }
+        return sorted(index for (origin, _), index in newest.items() if index < start and origin in origins)
 
     def new_start(self, model: Deployment) -> int:
         log, start, replicated = model.master.log, model.master.start, model.replicated_to()
@@ -124,14 +132,21 @@ class Retention(Maintain):
         ]
         # A reader is past a segment's padding only once it has a record of the next segment.
         limit = min(replicated - 1, model.materialized_to() - 1, *needed)
-        for group in self.awaited(model) if self.waits else ():
+        for group in model.master.groups if self.waits else ():
             limit = min([limit, *(index for index, _ in model.master.waiting(group))])
-        while (end := start + SEGMENT_RECORDS) <= limit and log[end - 1].day <= model.day - self.days:
-            start = end
+        segments = model.master.segments()
+        for end in range(start + 1, limit + 1):
+            if segments[end] != segments[end - 1]:
+                if log[end - 1].day > model.day - self.days:
+                    break
+                start = end
         return start
 
     def apply(self, model, observed):
-        start = self.new_start(model)
+        while needed := self.needed_cancellations(model.master, start := self.new_start(model)):
+            model.note("retention appends a cancellation again")
+            for index in needed:
+                model.cancel(index, model.master.log[index].cancelled_in)
         model.note("retention waits for a group", start < replace(self, waits=False).new_start(model))
         model.master.start = start
         return super().apply(model, observed)

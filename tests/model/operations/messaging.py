@@ -8,6 +8,8 @@ from tests.model.deployment import (
     GROUP,
     KEYS,
     ORDERS,
+    RELAY,
+    RETRIES,
     SYNCED,
     UPSTREAM_DEAD_LETTERS,
     Change,
@@ -49,7 +51,16 @@ class Put(Operation):
 
     @classmethod
     def choose(cls, model, chance):
-        held = [each.changes for _, each in model.master.readable() if each.shard is not None]
+        store = model.master
+        # A send would replace a cancelled message, whereas a put's row repeats it.
+        replaced = {
+            store.log[store.origin_of(at)].number for at, each in store.retained() if not each.changes
+        }
+        held = [
+            each.changes
+            for _, each in store.readable()
+            if each.shard is not None and (cls is Put or each.number not in replaced)
+        ]
         return cls(new_messages(model, chance, chance.randint(4, 6)), (*held[:1], *held[-1:]))
 
     def apply(self, model, observed):
@@ -121,6 +132,10 @@ class Publish(Operation):
         return step if any(step.wants(each) for _, each in model.master.unread(step.publisher)) else None
 
     @property
+    def variant(self):
+        return self.publisher
+
+    @property
     def can_be_killed(self):
         return self.publisher == "replay"
 
@@ -134,6 +149,8 @@ class Publish(Operation):
         )
         model.note("a promoted store replays past its own copies", has_echo and self.publisher == "replay")
         model.note(f"a {self.publisher} runs")
+        wanted = [index for index, each in model.master.waiting(self.publisher) if self.wants(each)]
+        model.note_cancelled(f"a {self.publisher} leaves out a cancelled order", wanted, self.publisher)
         sent = model.master.read(self.publisher, observed, self.wants) * (1 if self.kill is None else 2)
         sent.sort(key=lambda record: record.number)
         model.upstream[ORDERS].records += [
@@ -161,6 +178,11 @@ class Consume(Operation):
         skipped = [each.number for _, each in model.master.skipped(GROUP)]
         # One record fails, because the failures of several queues are appended in no particular order.
         single = [number for number in unread if (unread + skipped).count(number) == 1]
+        # A message that is cancelled in another group gets records after its cancellation.
+        cancelled = {
+            each.number for at, each in model.master.unread(GROUP) if model.master.is_cancelled(at, RELAY)
+        }
+        single = [number for number in single if number in cancelled] or single
         return cls(chance.choice(single), chance.choice((0, 0, 1))) if single else None
 
     def apply(self, model, observed):
@@ -169,11 +191,22 @@ class Consume(Operation):
         held = store.readers.get(GROUP, Progress()).held
         model.note("a group reads queues that were hidden", held & dict(store.unread(GROUP)).keys())
         model.note("a deleted group resumes", GROUP in store.readers and not store.has_group)
+        model.note(
+            "a group gets an order that was redriven to it alone",
+            any(each.topic == RETRIES for _, each in store.unread(GROUP)),
+        )
+        model.note_cancelled("a group leaves out a cancelled order", dict(store.waiting(GROUP)), GROUP)
         store.has_group = True
         calls = [each.number for each in model.master.read(GROUP, observed)]
-        for topic in (*(SCHEDULE_TOPIC, f"%RETRY%{GROUP}") * self.retries, DEAD_LETTERS):
+        for topic in (*(SCHEDULE_TOPIC, RETRIES) * self.retries, DEAD_LETTERS):
             source = model.append(
-                record, topic=topic, source=source, is_archived=False, route="dead letter", queue=None
+                record,
+                topic=topic,
+                source=source,
+                is_archived=False,
+                is_redrive=False,
+                route="dead letter",
+                queue=None,
             )
         model.note("a message is retried", self.retries)
         model.note("hidden messages count as lag", store.waiting(GROUP))
@@ -183,35 +216,56 @@ class Consume(Operation):
 
 @dataclass(frozen=True)
 class Redrive(Operation):
-    """All dead letters, the archived ones too, return to their topic and queue in the order of their originals.
+    """Each message that is a dead letter, even an archived one, gets one copy, in the order of the originals.
 
-    Each is redriven once: a second command, with another predicate and for the failed group alone, appends nothing.
+    A cancelled one gets none. A second command, with another predicate and for the failed group alone, appends nothing.
+
+    Attributes:
+        all_groups: The copy returns to its topic and queue. Otherwise there is one in the retry topic of each group that
+            has failed, although the predicate matches every record of every order.
     """
 
     name, reads, writes = "redrive", {"queues"}, {"log"}
+    all_groups: bool = True
+
+    @property
+    def variant(self):
+        return "all" if self.all_groups else "failed"
 
     @staticmethod
     def original(store: Replica, index: int) -> int:
-        """Return the position of a dead letter's original. An archived one is found by its id, while the log has it."""
-        record = store.log[index]
-        if not record.is_archived:
-            return store.origin_of(index)
-        same = (at for at, each in store.readable() if each.number == record.number and each.source is None)
-        return next(same, index)
+        return store.message_of(index) if store.log[index].is_archived else store.origin_of(index)
 
     @staticmethod
-    def pending(store: Replica) -> list[tuple[int, Record]]:
-        claimed = {each.source for each in store.log}
+    def dead_letters(store: Replica) -> list[tuple[int, Record]]:
         dead = store.readable(DEAD_LETTERS) + store.readable(UPSTREAM_DEAD_LETTERS)
-        return sorted(pair for pair in dead if pair[0] not in claimed)
+        return sorted(pair for pair in dead if not store.is_redriven(pair[0]))
+
+    def pending(self, store: Replica) -> list[int]:
+        """Return the newest dead letter that is not cancelled, per message and target."""
+        newest = {
+            (store.message_of(index), self.all_groups or each.owner): index
+            for index, each in self.dead_letters(store)
+            if not store.is_cancelled(index, each.owner)
+        }
+        return list(newest.values())
 
     @classmethod
     def choose(cls, model, chance):
-        return cls() if cls.pending(model.master) else None
+        step = cls(all_groups=chance.random() < 0.6 or not model.master.has_group)
+        return step if step.pending(model.master) else None
 
     def apply(self, model, observed):
         store = model.master
-        pending = sorted((self.original(store, index), index) for index, _ in self.pending(store))
+        for index, each in self.dead_letters(store):
+            model.note_cancelled("a redrive leaves out a cancelled dead letter", [index], each.owner)
+        pending = sorted((self.original(store, index), index) for index in self.pending(store))
+        copy = {"is_archived": False, "is_redrive": True}
+        if not (self.all_groups and pending):
+            for _, index in pending:
+                dead = store.log[index]
+                model.append(dead, topic=f"%RETRY%{dead.owner}", source=index, queue=None, **copy)
+            return
         originals = [store.log[origin] for origin, _ in pending]
         # After a change of the queues, or without an original, only each key's messages must share a queue.
         is_known = pending[0][0] >= max(store.start, store.resized_at) and all(
@@ -222,4 +276,4 @@ class Redrive(Operation):
         model.note("a redrive returns a message to its queue", is_known)
         for (_, index), original in zip(pending, originals, strict=True):
             queue = original.queue if is_known else None
-            model.append(store.log[index], topic=ORDERS, source=index, is_archived=False, queue=queue)
+            model.append(store.log[index], topic=ORDERS, source=index, queue=queue, **copy)

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from tests.model.deployment import GROUP, Replica
+from tests.model.deployment import GROUP, ORDERS, Replica
 from tests.model.operations.base import Operation, Outcome
 
 MAX_QUEUES = 6
@@ -12,7 +12,7 @@ def expected_lag(store: Replica) -> range:
     """Return the possible lags of the group. Messages that expired unread count until the group runs again."""
     if not store.has_group:
         return range(1)
-    waiting = len(store.waiting(GROUP))
+    waiting = sum(each.topic == ORDERS for _, each in store.waiting(GROUP))
     is_exact = store.orders_start == 0 and not store.is_promoted
     return range(waiting, (waiting if is_exact else len(store.log)) + 1)
 

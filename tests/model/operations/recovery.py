@@ -103,6 +103,7 @@ class Promote(Recovery):
                 "a promotion meets an unreplicated erasure", len(old.erasures) > len(model.master.erasures)
             )
             model.apply_erasures(model.master, old.erasures)
+        model.events.append((model.day, "a failover"))
         model.note("a master is lost", not self.is_fenced)
         return self.catch_up(model)
 
@@ -140,5 +141,6 @@ class Restore(Recovery):
             None,
             True,
         )
+        model.events.append((model.day, "a restore"))
         model.note("an erasure is repeated after a restore", self.erased_again)
         return self.catch_up(model)
