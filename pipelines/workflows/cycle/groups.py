@@ -14,7 +14,6 @@ from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 from commitlake.pipelines.messaging.consume.batch_outcome import ConsumeCounts
-from commitlake.pipelines.messaging.consume.fetching.pacing import WATCH_SECONDS
 from commitlake.pipelines.messaging.consume.fetching.tail import CycleTail, LogTail
 from commitlake.pipelines.messaging.consume.long_running import LongRunningConsumer, snapshot_for_polls
 from commitlake.pipelines.messaging.consume.offsets.shared import SharedCommits
@@ -34,7 +33,7 @@ SLOW_SECONDS = 120.0
 # A signal handler must not take locks, so the groups look for a stop this often.
 _STOP_POLL_SECONDS = 0.1
 # Rounds that follow each other within this time need no thread to look for changes in between.
-_UNWATCHED_SECONDS = 1.5
+_UNWATCHED_SECONDS, _WATCH_POLL_SECONDS = 1.25, 0.25
 
 
 @dataclass
@@ -263,9 +262,11 @@ class Groups:
 
     def _watch_between_rounds(self, has_ended: threading.Event) -> None:
         """Apply changes in the store to the buffered messages, however long the interval, a round or a pull is."""
-        while not has_ended.wait(WATCH_SECONDS):
-            busy = [each.consumer for each in self._members if each.consumer.delivery.is_busy]
-            if busy and time.monotonic() - self._watched_at >= _UNWATCHED_SECONDS:
+        while not has_ended.wait(_WATCH_POLL_SECONDS):
+            if time.monotonic() - self._watched_at < _UNWATCHED_SECONDS:
+                continue
+            self._watched_at = time.monotonic()
+            if busy := [each.consumer for each in self._members if each.consumer.delivery.is_busy]:
                 with suppress(Exception):  # the next round reports a store that cannot be read
                     snapshot = self._context.store.snapshot()
                     for consumer in busy:

@@ -42,6 +42,9 @@ from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
+# After a pull that has taken this long, the next regular check would obey a cancellation too late.
+_SLOW_PULL_SECONDS = 2.0
+
 
 class JobSchedule(Protocol):
     """The schedule of the job that polls a consumer. Any thread may use it.
@@ -280,9 +283,11 @@ class PushDelivery(Delivery):
         while not pool.has_failed and not run.poll.must_end():
             hungry = [each for each in pulling if each.wants_more()]
             for reader in hungry:
+                began = time.monotonic()
                 if run.has_reached_limit() or not reader.pull():
                     pulling.remove(reader)
-                pulled_at = time.monotonic()
+                if (pulled_at := time.monotonic()) - began >= _SLOW_PULL_SECONDS:
+                    self._drop_skippable(self._context.store.snapshot())
                 if not has_opened:
                     self._open(run)
                     has_opened = True
