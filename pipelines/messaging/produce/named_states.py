@@ -4,6 +4,9 @@ The key index and the undispatched rows lead to the messages, and `message_state
 Timers that have not been delivered need no view, because `delay/cancellable.py` finds the pending ones.
 """
 
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any
 
 import numpy as np
@@ -42,26 +45,32 @@ from commitlake.pipelines.storage.store.scratch import Scratch, in_bulk
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import ViewReader, tables_under
 from commitlake.pipelines.storage.views.states import MESSAGE_STATES, STATE_FACTS, State
-from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, MESSAGE_INDEX
+from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, FINISHED_AHEAD, MESSAGE_INDEX
 
 # Up to this many messages, the driver gives their records to a plan of the view that is analyzed only once.
 FEW_MESSAGES = 500
 # The driver computes the index hashes of up to this many names, by which files are skipped.
 _MAX_HASHED_NAMES = 1_000
+# They take long to infer, and skip no file here.
+_NO_CONSTRAINTS = {"spark.sql.constraintPropagation.enabled": "false"}
 _FACTS = (
-    "record_origin",
-    "physical_offset",
-    "group",
-    "state",
-    "detail",
-    "is_open",
-    "records",
-    "parked_offset",
-)
+    "record_origin", "physical_offset", "topic", "group", "state", "detail", "is_open", "records", "parked_offset",
+)  # fmt: skip
 _FACT_COLUMNS = (
-    "record_origin long, physical_offset long, `group` string, state string, detail string, is_open boolean, "
-    "records array<struct<source_offset long, origin_offset long>>, parked_offset long"
+    "record_origin long, physical_offset long, topic string, `group` string, state string, detail string, "
+    "is_open boolean, records array<struct<source_offset long, origin_offset long>>, parked_offset long"
 )
+_commit_offsets: ContextVar[Callable[[], None]] = ContextVar("commit_offsets", default=lambda: None)
+
+
+@contextmanager
+def committing_offsets(commit: Callable[[], None]) -> Iterator[None]:
+    """In this thread, call `commit` before each lookup. A consumed message whose offset is deferred would look waiting."""
+    token = _commit_offsets.set(commit)
+    try:
+        yield
+    finally:
+        _commit_offsets.reset(token)
 
 
 def named_states(
@@ -77,8 +86,11 @@ def named_states(
         end_offset: Messages that were first appended from here on are left out.
         timers_end_offset: The undelivered timers that were first appended before this offset are given as cancelled.
     """
+    _commit_offsets.get()()
     snapshot, spark = scratch.store.snapshot(), scratch.store.spark
-    snapshot.version(CONSUMER_OFFSETS)  # newer offsets than the log would show a failed message as consumed
+    # If either were newer than the log, a failed message would look consumed.
+    for table in (CONSUMER_OFFSETS, FINISHED_AHEAD):
+        snapshot.version(table)
     origin, is_timer = (
         F.col("record_origin"),
         F.col("is_timer") & (F.col("record_origin") < timers_end_offset),
@@ -195,7 +207,7 @@ def _few_facts(snapshot: Snapshot, origins: np.ndarray) -> DataFrame:
         ):
             of_messages = snapshot.read(table, within).where(search(origins, F.col("origin_offset")) >= 0)
             tables[table.name] = of_messages.select(*table.names)
-    facts = _prepared_facts(session_for(spark, QuerySize.SMALL)).collect(tables)
+    facts = _prepared_facts(session_for(spark, QuerySize.SMALL, _NO_CONSTRAINTS)).collect(tables)
     return frame_of(spark, [row.asDict(recursive=True) for row in facts], _FACT_COLUMNS)
 
 

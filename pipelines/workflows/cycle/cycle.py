@@ -16,6 +16,7 @@ from commitlake.pipelines.messaging.delay.operation import DeliverResult, delive
 from commitlake.pipelines.messaging.inbox.operation import InboxResult, drain_inbox
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.messaging.inputs.requests import RequestSource
+from commitlake.pipelines.messaging.produce.named_states import committing_offsets
 from commitlake.pipelines.messaging.produce.operation import PutResult, expect_clock_near_log, put_messages
 from commitlake.pipelines.messaging.transaction.operation import (
     CheckTransactionsResult,
@@ -92,7 +93,11 @@ class Cycle:
 
     def run(self) -> None:
         context, given = self.context, self.arguments
-        with context.store.reusing_versions(), ExitStack() as spools:
+        with (
+            context.store.reusing_versions(),
+            committing_offsets(self.groups.commit_offsets),
+            ExitStack() as spools,
+        ):
             self._run(self._check_store)
             self._run(self._defer_or_resume_polls)
             # Every round reads the requests, so stdin and pipes are copied to files.

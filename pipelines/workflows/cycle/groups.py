@@ -109,7 +109,7 @@ class Groups:
         self._waiting: list[_Member] = []
         groups = [each.group for each in consumers]
         tail = CycleTail(context.store.snapshot()) if schedule.every is None and consumers else LogTail()
-        commits = SharedCommits()
+        self._commits = SharedCommits()
         for number, arguments in enumerate(consumers, 1):
             name = f"group {arguments.group}"
             if groups.count(arguments.group) > 1:
@@ -124,7 +124,7 @@ class Groups:
                         polls_once=schedule.every is None,
                         tail=tail,
                         cycle_hash=cycle_hash,
-                        commits=commits,
+                        commits=self._commits,
                     )
             except BaseException:
                 self._abandon()
@@ -191,6 +191,10 @@ class Groups:
                 elif has_work is not None:
                     self._note_success(member)
         self._start_waiting()
+
+    def commit_offsets(self) -> None:
+        """Commit the offsets that the consumers have deferred, without waiting for their polls."""
+        self._commits.commit_now(self._context)
 
     def stand_by(self) -> bool:
         """Return True if services that run the same cycles hold all queues. The round then has nothing else to do."""

@@ -114,6 +114,23 @@ def test_service_delivers_once_and_then_costs_nothing(spark, queue, project, mon
 
 
 @pytest.mark.slow
+def test_message_whose_offset_is_deferred_is_neither_cancelled_nor_replaced(queue, project, tmp_path):
+    queue.create_topic("T", queues=1, unique_for="1h")
+    producer = Producer(tmp_path / "inbox")
+    with running(queue, project.with_groups(g={}, h={}), inbox=str(tmp_path / "inbox")) as service:
+        for key in "ab":
+            producer.send("T", key, unique_key=key)
+            service.settle()
+        assert offset(queue, "g") < 2
+        producer.cancel("T", "b")
+        producer.send("T", "b", unique_key="b")
+        service.settle()
+        drained = service.finish().inbox
+    assert (drained.cancelled, drained.duplicates) == (0, 1)
+    assert project.calls("g") == project.calls("h") == ["a", "b"]
+
+
+@pytest.mark.slow
 def test_operators_changes_take_effect_while_offsets_are_deferred(queue, project):
     start_with(queue, "a")
     with running(queue, project.with_groups(g={"max_reconsume_times": 0})) as service:

@@ -12,6 +12,7 @@ import pyarrow as pa
 
 from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.offsets.committed import CommittedOffsets
+from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.row_filter import one_of
 from commitlake.pipelines.storage.store.snapshot import ALL_GROUPS, Snapshot
@@ -45,9 +46,26 @@ class SharedCommits:
         """Return whether the last commit is so recent that the next one should wait."""
         return time.monotonic() - self._committed_at < pacing.COMMIT_SECONDS
 
+    def commit_now(self, context: JobContext) -> None:
+        """Commit the deferred offsets of all trackers, from a thread that uses none of them."""
+        included: list[tuple[Deferring, CommittedOffsets]] = []
+
+        def plan(snapshot: Snapshot) -> Plan:
+            writes, included[:] = with_others(snapshot, (), trackers)
+            return Plan(writes)
+
+        with self.others(None, context.store.uri) as trackers:
+            if trackers:
+                context.commit(plan)
+            for tracker, result in included:
+                tracker.note_committed(result)
+
     @contextmanager
-    def others(self, own: Deferring, uri: str) -> Iterator[list[Deferring]]:
-        """Begin a commit, and lock the other trackers that have deferred offsets. One that is in use is left out."""
+    def others(self, own: Deferring | None, uri: str) -> Iterator[list[Deferring]]:
+        """Begin a commit, and lock the other trackers that have deferred offsets.
+
+        A tracker leaves out those that are in use, because two trackers could otherwise wait for each other.
+        """
         self._committed_at = time.monotonic()
         with ExitStack() as locks:
             found = []
@@ -55,7 +73,7 @@ class SharedCommits:
                 if (
                     tracker is not own
                     and tracker.has_deferred_in(uri)
-                    and tracker.lock.acquire(blocking=False)
+                    and tracker.lock.acquire(blocking=own is None)
                 ):
                     locks.callback(tracker.lock.release)
                     found.append(tracker)
