@@ -10,11 +10,11 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.messaging.unique.holders import (
     find_records,
-    holders_among,
     is_any_key_appended,
     join_records,
     join_states,
     rows_at,
+    states_among,
 )
 from commitlake.pipelines.messaging.unique.keys import indexed_word, key_columns, real_topic
 from commitlake.pipelines.messaging.unique.rule import Holder, Offer, State, Verdict, verdict_on, verdicts_on
@@ -41,6 +41,8 @@ _BLOCKING_STATES = [
 def repeated_commits(snapshot: Snapshot, commits: pa.Table, after: LogOffsets, now_ms: int) -> pa.Array:
     """Return the offsets of the half messages whose key a committed message holds, whatever its content.
 
+    One that is cancelled in every group takes no part, because its commit must not make its replacement a repeat.
+
     Args:
         commits: The `source_offset` of each half message to commit, and its `order`.
         after: The log's end offsets if all were committed. No query runs unless a unique topic would grow.
@@ -51,10 +53,15 @@ def repeated_commits(snapshot: Snapshot, commits: pa.Table, after: LogOffsets, n
     if not windows:
         return pa.array([], pa.int64())
     offsets = commits.sort_by("order")["source_offset"].to_pylist()
-    keys = _keys_of(snapshot, rows_at(snapshot, np.sort(offsets)), windows).toArrow()
+    keys = _keys_of(rows_at(snapshot, np.sort(offsets)), windows).toArrow()
     records = find_records(snapshot, keys, windows, now_ms - max(windows.values()))
-    holders = holders_among(snapshot, records, windows, now_ms)
     name_at = dict(zip(keys["source_offset"].to_pylist(), keys["name"].to_pylist(), strict=True))
+    holders = defaultdict(list)
+    for each in states_among(snapshot, records, windows, now_ms).to_pylist():
+        if each["cancelled_ms"] is not None:
+            name_at.pop(each["source_offset"], None)
+        if each["state"] is not None:
+            holders[each["name"]].append(Holder(each["content"], State(each["state"])))
     by_name = defaultdict(list)
     for offset in filter(name_at.__contains__, offsets):
         by_name[name_at[offset]].append(offset)
@@ -83,7 +90,11 @@ class ManyCommits:
         if first is None:
             return None
         halves = snapshot.read(COMMITLOG, at_offsets([(first, last)]) & equal_to(topic=HALF_TOPIC))
-        keys = _keys_of(snapshot, halves.where(has_content()), windows)
+        if (cancellations := read_cancellations(snapshot)) is not None:
+            cancelled = cancellations.where("`group` IS NULL").selectExpr("origin_offset AS cancelled")
+            is_cancelled = F.coalesce("origin_offset", "physical_offset") == F.col("cancelled")
+            halves = halves.join(cancelled.hint("merge"), is_cancelled, "left_anti")
+        keys = _keys_of(halves.where(has_content()), windows)
         keys = scratch.kept(commits.select("source_offset", "order").join(keys, "source_offset"))
         return None if keys.isEmpty() else cls(keys, windows)
 
@@ -104,15 +115,8 @@ class ManyCommits:
         return is_any_key_appended(snapshot, self.keys, self.windows, appends)
 
 
-def _keys_of(snapshot: Snapshot, halves: DataFrame, windows: Windows) -> DataFrame:
-    """Return the `source_offset` and `key_columns` of the half messages that have a key in a unique topic.
-
-    One that is cancelled in every group is left out, because its commit must not make its replacement a repeat.
-    """
-    if (cancellations := read_cancellations(snapshot)) is not None:
-        cancelled = cancellations.where("`group` IS NULL").select(F.col("origin_offset").alias("cancelled"))
-        is_cancelled = F.coalesce("origin_offset", "physical_offset") == F.col("cancelled")
-        halves = halves.join(cancelled.hint("merge"), is_cancelled, "left_anti")
+def _keys_of(halves: DataFrame, windows: Windows) -> DataFrame:
+    """Return the `source_offset` and `key_columns` of the half messages that have a key in a unique topic."""
     key = stored_property("UNIQ_KEY")
     keyed = halves.where(real_topic().isin(*windows) & key.isNotNull()).select(
         F.col("physical_offset").alias("source_offset"), real_topic().alias("topic"), key.alias("key")

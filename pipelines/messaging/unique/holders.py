@@ -7,7 +7,6 @@ For keys on the driver, call `find_records` and then `states_among`. For keys in
 `join_states` give the same rows, which stay on the executors.
 """
 
-from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
 from functools import partial, reduce
 
@@ -32,7 +31,6 @@ from commitlake.pipelines.messaging.delay.settled import (
 )
 from commitlake.pipelines.messaging.unique.keys import content_hash, indexed_word, real_topic, stored_name
 from commitlake.pipelines.messaging.unique.records import RECORDS, STATES, record_states, states_in
-from commitlake.pipelines.messaging.unique.rule import Holder, State
 from commitlake.pipelines.storage.encodings.cancel_claims import CANCEL
 from commitlake.pipelines.storage.log.cancelled import cancellation_count
 from commitlake.pipelines.storage.log.claims import (
@@ -170,19 +168,6 @@ def join_states(snapshot: Snapshot, records: DataFrame, windows: Windows, now_ms
     return flagged.mapInArrow(
         partial(states_in, windows=dict(windows), now_ms=now_ms), from_arrow_schema(STATES)
     )
-
-
-def holders_among(
-    snapshot: Snapshot, records: pa.Table, windows: Windows, now_ms: int
-) -> dict[str, list[Holder]]:
-    """Return the messages among `records` that hold their key now, by name."""
-    holders = defaultdict(list)
-    for each in states_among(snapshot, records, windows, now_ms).to_pylist():
-        if each["state"] is not None:
-            holders[each["name"]].append(
-                Holder(each["content"], State(each["state"]), each["timer_ms"], is_stored=True)
-            )
-    return holders
 
 
 def plain_body(body: Column, max_bytes: int) -> Column:
