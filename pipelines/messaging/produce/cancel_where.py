@@ -12,11 +12,10 @@ from commitlake.pipelines.engine.spark_internals.parser import reads_of_expressi
 from commitlake.pipelines.engine.spark_internals.pushed_filters import StandIn, is_deterministic
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import nearest, plural
+from commitlake.pipelines.messaging.produce.cancellations import cancellation_targets
 from commitlake.pipelines.reading.query.predicate_warnings import warn_of_misses
 from commitlake.pipelines.storage.log.cancelled import cancel_messages
 from commitlake.pipelines.storage.metadata.groups import read_groups
-from commitlake.pipelines.storage.metadata.topics import read_topics
-from commitlake.pipelines.storage.metadata.unique_windows import unique_windows
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.row_filter import equal_to
 from commitlake.pipelines.storage.store.scratch import Scratch
@@ -68,7 +67,7 @@ def cancel_matching(
             context.info(f"{plural(cancellable, 'message')} would be cancelled")
         elif cancellable:
             everywhere = F.lit(False) if group is not None else _is_for_every_group(snapshot, where)
-            end_offset = cancel_messages(context, _targets(snapshot, rows, everywhere))
+            end_offset = cancel_messages(context, cancellation_targets(snapshot, rows, everywhere))
     return MatchCounts(matched, 0 if end_offset is None else cancellable, too_late, end_offset)
 
 
@@ -143,16 +142,3 @@ def _is_for_every_group(snapshot: Snapshot, where: str) -> Column:
         return F.lit(True)
     is_held = F.col("state").isin(State.SCHEDULED.value, State.OPEN_TRANSACTION.value)
     return F.lit(False) if "group" in columns else is_held
-
-
-def _targets(snapshot: Snapshot, rows: DataFrame, everywhere: Column) -> DataFrame:
-    """Return the argument of `cancel_messages`. It has all of a message's records, because a broker's share no origin."""
-    group = F.when(~everywhere, F.col("group"))
-    # Retention would delete a settled message of a unique topic, and so free its key.
-    may_settle = group.isNull() & ~F.col("topic").isin(*unique_windows(read_topics(snapshot)))
-    settled = F.when((F.col("state") != State.SCHEDULED.value) | may_settle, F.col("parked_offset"))
-    return (
-        rows.where("is_open")
-        .select(F.inline("records"), group.alias("group"), settled.alias("settled"))
-        .selectExpr("source_offset", "origin_offset", "`group`", "source_offset <=> settled AS is_parked")
-    )

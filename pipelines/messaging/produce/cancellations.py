@@ -22,7 +22,7 @@ from functools import partial
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
-from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.pandas.types import from_arrow_schema
 from pyspark.sql.types import StructType
@@ -98,17 +98,6 @@ class Cancellations(ABC):
         if (names := self._names_by_key()) is None:
             return self, None
         states = named_states(self.scratch, names, start_offset, read_log_offsets(self.snapshot).next_offset)
-        is_open = F.col("is_open")
-        # Retention would delete a settled message of a unique topic, and so free its key.
-        is_unique = topic_and_key(F.col("name"))[0].isin(*unique_windows(read_topics(self.snapshot)))
-        settled = F.when(~is_unique | (F.col("state") != State.SCHEDULED.value), F.col("parked_offset"))
-        records = states.where(is_open).select(F.inline("records"), settled.alias("settled"))
-        targets = records.selectExpr(
-            "source_offset",
-            "origin_offset",
-            "string(NULL) AS `group`",
-            "source_offset <=> settled AS is_parked",
-        )
         described = F.concat_ws(
             " ", "state", F.concat(F.lit("in group "), "group"), F.concat(F.lit("("), "detail", F.lit(")"))
         )
@@ -117,8 +106,9 @@ class Cancellations(ABC):
             F.lit(None).cast("long").alias("due_ms"),
             F.col("physical_offset").alias("source_offset"),
             F.lit(-1).alias("row"),
-            F.when(~is_open, described).alias("state"),
+            F.when(~F.col("is_open"), described).alias("state"),
         )
+        targets = cancellation_targets(self.snapshot, states, F.lit(True))
         return self._with_stored(found), cancel_messages(context, targets)
 
     def report(self, context: JobContext) -> CancelOutcome:
@@ -216,6 +206,22 @@ class _ManyCancellations(Cancellations):
     ) -> DataFrame:
         rows = self.requests.unionByName(targets, allowMissingColumns=True)
         return rows.repartition(self.tasks, "name").mapInArrow(partial(in_task, function), schema)
+
+
+def cancellation_targets(snapshot: Snapshot, states: DataFrame, in_every_group: Column) -> DataFrame:
+    """Turn rows of STATE_FACTS into the argument of `cancel_messages`.
+
+    It has all of a message's records, because a broker's share no origin.
+    """
+    group = F.when(~in_every_group, F.col("group"))
+    # Retention would delete a settled message of a unique topic, and so free its key.
+    may_settle = group.isNull() & ~F.col("topic").isin(*unique_windows(read_topics(snapshot)))
+    settled = F.when((F.col("state") != State.SCHEDULED.value) | may_settle, F.col("parked_offset"))
+    return (
+        states.where("is_open")
+        .select(F.inline("records"), group.alias("group"), settled.alias("settled"))
+        .selectExpr("source_offset", "origin_offset", "`group`", "source_offset <=> settled AS is_parked")
+    )
 
 
 def _record_rows(slots: DataFrame) -> DataFrame:

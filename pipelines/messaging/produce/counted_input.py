@@ -5,9 +5,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate, pairwise
 
+import numpy as np
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.runtime.row_functions import with_values
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inputs.messages import MessageInput, reporting_read_errors
 from commitlake.pipelines.messaging.inputs.splits import FEW_CORES
@@ -178,7 +180,10 @@ class CountedInput:
 
     def numbered_rows(self) -> DataFrame:
         """Read the input rows that have no `reason`, with their number in the whole input as `row`."""
-        rows = self.given.messages().withColumn("row", input_row(self.splits))
+        if (local := self.given.local_messages) is not None:  # saves analyzing the validation again
+            rows = self.given.spark.createDataFrame(with_values(local, row=np.arange(local.num_rows)))
+        else:
+            rows = self.given.messages().withColumn("row", input_row(self.splits))
         # Without the filter, Spark does not validate the rows again.
         return rows if self.has_only_good_rows else rows.where(F.col("reason").isNull())
 

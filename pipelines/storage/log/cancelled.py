@@ -12,6 +12,7 @@ from typing import TypedDict
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.runtime.row_functions import RowFunction
 from commitlake.pipelines.engine.spark_internals.jvm import per_application
 from commitlake.pipelines.storage.encodings.cancel_claims import (
     CANCEL,
@@ -124,7 +125,9 @@ def commit_cancellations(context: JobContext, select: Callable[[Snapshot], DataF
             return Plan((), _Appended(records=0, more=Backlog(_ManyRecords(select))))
         else:
             planned, more = (
-                plan_copies(snapshot, chosen, cancellation_rows, context.now_ms, context.run_id),
+                plan_copies(
+                    snapshot, chosen, RowFunction.of(cancellation_rows), context.now_ms, context.run_id
+                ),
                 None,
             )
         return Plan(planned.writes, _Appended(records=planned.rows_by_purpose.get(CANCEL, 0), more=more))
