@@ -189,8 +189,10 @@ class Admission:
             raise Refusal(ILLEGAL, f"the recall handle belongs to topic {topic}")
         if due_ms <= now_ms:
             raise Refusal(TOO_LATE, "the message is due already, so it cannot be recalled")
+        # The producer's next send must count as later, whether its born time comes from that clock or from this one.
+        born_ms = min(now_ms, _time_ms(request.fields.get("bornTimestamp", str(now_ms)), "bornTimestamp"))
         try:
-            row = cancellation_row(topic, unique_key, now_ms)
+            row = cancellation_row(topic, unique_key, born_ms)
         except BadInput as failure:
             raise malformed(failure) from None
         if due_ms < LAST_MS:  # Java keeps the key of a reused message, so the key alone can name several

@@ -75,7 +75,12 @@ class GatewaySender:
                 topic = self._access.qualified(queue.topic)
                 handle = protocol.recall_handle(topic, first["cancel_unique_key"])
                 subject = f"the cancellation of {first['cancel_unique_key']}"
-                link.deliver(protocol.RECALL, {"topic": topic, "recallHandle": handle}, b"", subject)
+                fields = {
+                    "topic": topic,
+                    "recallHandle": handle,
+                    "bornTimestamp": str(first["born_timestamp"]),
+                }
+                link.deliver(protocol.RECALL, fields, b"", subject)
             elif len(rows) > 1:
                 fields = send_fields(self._access, queue, "", first["born_timestamp"], is_batch=True)
                 link.deliver(protocol.SEND_BATCH, fields, body, f"the batch of message {first['unique_key']}")

@@ -82,6 +82,16 @@ def test_send_is_in_the_inbox_when_it_returns(producer, served, inbox):
     }
 
 
+@pytest.mark.parametrize("skew_ms", [-5_000, 5_000])
+def test_cancellation_precedes_the_next_sends_whatever_the_clocks(clock, producer, inbox, skew_ms):
+    now_ms = clock.now_ms + skew_ms
+    producer.cancel("T", "k", now_ms=now_ms)
+    producer.send("T", "at once", unique_key="k", now_ms=now_ms)
+    producer.send("T", "timed", unique_key="k", delay="1h", now_ms=now_ms)
+    request, *sends = (row["born_timestamp"] for row in waiting_rows(inbox))
+    assert request == min(sends)
+
+
 def test_messages_without_a_key_take_the_queues_in_turn(producer, inbox):
     for _ in range(4):
         producer.send("T", "")
