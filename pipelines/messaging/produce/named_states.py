@@ -51,8 +51,6 @@ from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, FINISHED_AHEAD, MESS
 FEW_MESSAGES = 500
 # The driver computes the index hashes of up to this many names, by which files are skipped.
 _MAX_HASHED_NAMES = 1_000
-# They take long to infer, and skip no file here.
-_NO_CONSTRAINTS = {"spark.sql.constraintPropagation.enabled": "false"}
 _FACTS = (
     "record_origin", "physical_offset", "topic", "group", "state", "detail", "is_open", "records", "parked_offset",
 )  # fmt: skip
@@ -207,7 +205,7 @@ def _few_facts(snapshot: Snapshot, origins: np.ndarray) -> DataFrame:
         ):
             of_messages = snapshot.read(table, within).where(search(origins, F.col("origin_offset")) >= 0)
             tables[table.name] = of_messages.select(*table.names)
-    facts = _prepared_facts(session_for(spark, QuerySize.SMALL, _NO_CONSTRAINTS)).collect(tables)
+    facts = _prepared_facts(session_for(spark, QuerySize.SMALL)).collect(tables)
     return frame_of(spark, [row.asDict(recursive=True) for row in facts], _FACT_COLUMNS)
 
 
