@@ -127,6 +127,13 @@ def unpack_release(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     return unpack
 
 
+def with_keys_of(recorded, result):
+    """Leave out the keys that results have gained since a release recorded its own."""
+    if not (isinstance(recorded, dict) and recorded):
+        return result
+    return {key: with_keys_of(value, result[key]) for key, value in recorded.items()}
+
+
 def assert_follow_up(commitlake: Commitlake, steps: list[dict]) -> None:
     """Run the commands whose results the release recorded on its own store."""
     files = {path.name: path for path in Path.cwd().iterdir() if path.is_file()}
@@ -146,7 +153,7 @@ def assert_follow_up(commitlake: Commitlake, steps: list[dict]) -> None:
         )
         run = commitlake(*(files.get(word, word) for word in words))
         assert run.exit_status == step["exit"], (step["command"], run.stderr)
-        assert {key: run.result[key] for key in step["result"]} == step["result"], step["command"]
+        assert with_keys_of(step["result"], run.result) == step["result"], step["command"]
         if "rows" in step:
             assert [json.loads(line) for line in run.lines] == step["rows"], step["command"]
         tables = run.result.get("tables", []) if run.result["job"] == "materialize" else []
