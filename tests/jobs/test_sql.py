@@ -161,7 +161,7 @@ DOES_MORE = [
     ("SELECT * FROM a, (WITH a AS (SELECT 1) SELECT * FROM a)", "There is no table or view 'a' in a store"),
     ("SELECT * FROM IDENTIFIER('default.' || 'topics')", "There is no table or view 'default.topics'"),
     ("SELECT * FROM default.topics", "There is no table or view 'default.topics'"),
-    ("SELECT " + "(" * 3_000 + "1" + ")" * 3_000, "nested too deeply"),
+    ("SELECT " + "(" * 10_000 + "1" + ")" * 10_000, "nested too deeply"),
     ("SELECT " + "1 + " * 20_000 + "1", "TOO_COMPLEX"),
 ]
 

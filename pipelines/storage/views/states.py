@@ -200,7 +200,7 @@ message AS (
     SELECT * EXCEPT (topic, new_method), topic AS home, {_PENDING} AS pending, {DELAY_LEVELS_SQL} AS level_setting,
            IF(exists(events, it -> it.kind = 'queued' OR it.owner IS NOT NULL), NULL,
               {_newest("it.kind = 'held'", "origin topic target due_ms has_content is_imported properties")}) AS held,
-           array_contains(events.is_erased, true) AS is_erased, array_contains(events.purpose, 'commit') AS is_committed,
+           array_contains(events.is_erased, true) AS is_erased,
            NOT array_max(transform(events, it -> IF(it.kind IN ('queued', 'dead'), it.has_content, NULL))) AS is_expired
     FROM history {NEW_METHOD}
 ),
@@ -209,6 +209,7 @@ failed AS (
            {_newest(_IS_DEAD)} AS redriven, {_newest(_REDRIVE.format("it"), "topic")}.topic AS redriven_to,
            {_newest("it.owner = `group`", "origin reconsume_times due_ms", "pending")} AS backoff,
            {_newest("it.kind = 'dropped' AND it.owner = `group`", "origin reconsume_times")} AS dropped,
+           array_contains(events.purpose, 'commit') AS is_committed,
            array_max(transform(events, it -> IF(it.owner = `group` AND it.error IS NOT NULL,
                struct(it.store_timestamp, it.physical_offset, it.error), NULL))).error AS error
     FROM message
