@@ -55,7 +55,8 @@ def cancel(
         run.end_with(
             EXIT_FAILED,
             f"Topic {topic} has no message for {plural(result.unknown, 'key')}. Check the keys and the topic. A message "
-            "that is sent later with such a key is delivered.",
+            f"that is sent later with such a key is delivered. The other keys have cancelled "
+            f"{plural(result.cancelled, 'message')}.",
         )
     return result
 

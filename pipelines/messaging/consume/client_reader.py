@@ -61,7 +61,7 @@ class ClientReader:
         self._class_filter = class_filter
         self._skipper = Skipper(run, offsets)
         # Of the messages that were fetched last.
-        self._clearance = Clearance(0)
+        self._clearance = Clearance(-1)
         self._lock_name = client.lock_name
         self._shared = {queue for queue in client.queues if client.selection.origin_in(queue[0]) is not None}
         queues = [

@@ -17,7 +17,7 @@ from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.options import conflict
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.run import ConsumerRun
-from commitlake.pipelines.messaging.consume.skipping.clearance import Clearance, origins_of
+from commitlake.pipelines.messaging.consume.skipping.clearance import Clearance, last_append, origins_of
 from commitlake.pipelines.messaging.consume.skipping.newer import find_replaced, search_columns
 from commitlake.pipelines.messaging.consume.subscriptions.stored import CLASS
 from commitlake.pipelines.storage.encodings.skip_reasons import SkipReason
@@ -68,7 +68,7 @@ class Skipper:
             or may_be_cancelled(snapshot, self._group, batch.spans)
             or run.skips.may_have(snapshot, batch.spans)
         ):
-            return SkipDecision({}, Clearance(cancellation_count(snapshot)))
+            return SkipDecision({}, Clearance(last_append(snapshot)))
         rows = batch.rows.withColumn("age_start_ms", F.expr(AGE_START_MS_SQL))
         if not newest_only:
             return self._decide(snapshot, batch.ranges, rows.select(*CANDIDATE_COLUMNS).toArrow(), None)
@@ -82,7 +82,7 @@ class Skipper:
         """Decide about messages that the driver has, in a group without `newest_only`. See CANDIDATE_COLUMNS."""
         run, snapshot = self._run, self._run.context.store.snapshot()
         if run.options.max_age_ms is None and not cancellation_count(snapshot) and not run.skips.has_any:
-            return SkipDecision({}, Clearance(0))
+            return SkipDecision({}, Clearance(last_append(snapshot)))
         return self._decide(snapshot, ranges, candidates(), None)
 
     def _decide(
@@ -93,9 +93,9 @@ class Skipper:
         replaced: Callable[[pa.Table], np.ndarray] | None,
     ) -> SkipDecision:
         run, now_ms = self._run, self._run.context.now_ms
-        cancellations = cancellation_count(snapshot)
+        checked_to = last_append(snapshot)
         if not candidates.num_rows:
-            return SkipDecision({}, Clearance(cancellations))
+            return SkipDecision({}, Clearance(checked_to))
         queues, queue_offsets, offsets, ages_from = (
             candidates[name].to_numpy() for name in (*POSITIONS.names, "physical_offset", "age_start_ms")
         )
@@ -129,7 +129,7 @@ class Skipper:
             ranges[index].queue: queue_offsets[is_skipped & (queues == index)]
             for index in np.unique(queues[is_skipped]).tolist()
         }
-        return SkipDecision(by_queue, Clearance(cancellations, too_old_ms[~is_skipped].min(initial=math.inf)))
+        return SkipDecision(by_queue, Clearance(checked_to, too_old_ms[~is_skipped].min(initial=math.inf)))
 
     def _read_to(self, ranges: Sequence[QueueRange]) -> np.ndarray:
         """Return the offset up to which each range repeats the group's reads, whose states a replay must not change."""

@@ -19,7 +19,8 @@ class CancelResult(OperationResult):
     """The outcome of cancelling messages.
 
     Attributes:
-        cancelled: Messages that this run has cancelled in at least one group; 0 in a dry run.
+        cancelled: Messages that this run has cancelled in at least one group; 0 in a dry run. Another group may have
+            consumed such a message, and a running one may have called it while this run was under way.
         unmatched: Keys that cancelled no message. A warning gives the state of the first five, such as `consumed`.
         send_status: As in the result of `put_messages`.
         unknown: With keys: the unmatched ones for which the topic has no message, unless it is unique and so holds

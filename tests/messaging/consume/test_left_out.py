@@ -8,6 +8,7 @@ import pytest
 from commitlake import BadInput, Store
 from commitlake.pipelines.messaging.consume.skipping import clearance
 from commitlake.pipelines.messaging.consume.skipping.newer import key_hash
+from commitlake.pipelines.storage.store import log_offsets
 from tests.harness import START_MS
 from tests.messaging.consume import test_flow_control
 from tests.storage.log.test_cancelled import cancel_records
@@ -132,7 +133,10 @@ def test_running_consumer_drops_a_cancelled_message_from_its_buffer(group):
     instance.poll(interval=0.1)
     group.await_calls("a")
     group.cancel(START_MS, a=None, b=None)
-    instance.consumer.drop_outdated(group.store.snapshot())
+    with pytest.MonkeyPatch.context() as patch:
+        # After another process's append, the end offsets need a Spark job, which may have to wait for a slot.
+        patch.setattr(log_offsets, "_cached_log_offsets", None)
+        instance.consumer.drop_outdated(group.store.snapshot())
     group.set()
     instance.poll()
     assert group.called() == "c"

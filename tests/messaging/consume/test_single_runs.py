@@ -154,7 +154,7 @@ def test_constant_cancellations_end_each_batch_but_not_the_run(group, monkeypatc
         return fetch(*arguments)
 
     monkeypatch.setattr(TaskReader, "_fetch", timed_fetch)
-    monkeypatch.setattr(batch_watch, "cancellation_count", lambda _: time.monotonic_ns())
+    monkeypatch.setattr(batch_watch.Clearance, "may_be_revoked", lambda *_: True)
     monkeypatch.setattr(Clearance, "is_revoked", lambda *_: True)
     # Shorter than any fetch, so only every other batch makes calls.
     monkeypatch.setattr(pacing, "TRUSTED_SECONDS", 0.3)
@@ -179,7 +179,7 @@ def test_running_tasks_obey_a_cancellation_within_five_seconds(group):
 def test_cancellations_of_other_messages_end_only_one_batch(group, monkeypatch):
     fetches, fetch = [], TaskReader._fetch
     monkeypatch.setattr(TaskReader, "_fetch", lambda *arguments: fetches.append(1) or fetch(*arguments))
-    monkeypatch.setattr(batch_watch, "cancellation_count", lambda _: time.monotonic_ns())
+    monkeypatch.setattr(batch_watch.Clearance, "may_be_revoked", lambda *_: True)
     group.put(BODIES[:50])
     result, _ = group.during(lambda: group.run("tasks"), lambda: None)
     assert (result.consumed, len(fetches)) == (50, 2)

@@ -35,9 +35,9 @@ from commitlake.pipelines.messaging.consume.push.suspects import stop_error
 from commitlake.pipelines.messaging.consume.push.work import CallSettings
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.run import ConsumerRun, Tally
+from commitlake.pipelines.messaging.consume.skipping.clearance import last_append
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription
 from commitlake.pipelines.reading.filter.class_filters import ClassFilter
-from commitlake.pipelines.storage.log.cancelled import cancellation_count
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -254,7 +254,7 @@ class PushDelivery(Delivery):
         for queue, (clearance, rows) in self._pool.cleared().items():
             renewed = None
             if not clearance.is_void(snapshot, self._group, rows, self._context.now_ms):
-                renewed = replace(clearance, cancellations=cancellation_count(snapshot))
+                renewed = replace(clearance, checked_to=last_append(snapshot))
             self._pool.renew(queue, clearance, renewed)
 
     def _finish_calls(self, release_others: Callable[[Collection[Queue]], None]) -> None:

@@ -176,7 +176,7 @@ class Pulled:
     already: np.ndarray
     tries: Mapping[int, int]
     entries_per_message: float | None
-    clearance: Clearance = field(default_factory=lambda: Clearance(0))
+    clearance: Clearance = field(default_factory=lambda: Clearance(-1))
 
 
 @dataclass(frozen=True)

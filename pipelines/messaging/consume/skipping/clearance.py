@@ -9,10 +9,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from commitlake.pipelines.storage.encodings.cancel_claims import cancel_claim
-from commitlake.pipelines.storage.log.cancelled import cancellation_count
-from commitlake.pipelines.storage.rocketmq.names import CANCELLATION_TOPIC
-from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
-from commitlake.pipelines.storage.store.row_filter import between, equal_to, one_of
+from commitlake.pipelines.storage.store.row_filter import RowFilter, between, one_of
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 
@@ -28,14 +25,14 @@ class Clearance:
     """The conditions under which some fetched messages need no further check before their calls.
 
     Attributes:
-        cancellations: The `cancellation_count` that was checked.
+        checked_to: The last append of the log that was searched for cancellations.
         too_old_ms: When the first of them gets too old.
         granted_at: The `time.monotonic` of the decision.
-        searched_to: With `newest_only`, the log end offset up to which they have no newer message.
+        searched_to: With `newest_only`, the last append that was searched for newer messages.
         recheck_at: The `time.monotonic` from which later records must be searched too.
     """
 
-    cancellations: int
+    checked_to: int
     too_old_ms: float = math.inf
     granted_at: float = field(default_factory=time.monotonic)
     searched_to: float = math.inf
@@ -43,7 +40,7 @@ class Clearance:
 
     def __and__(self, other: Clearance) -> Clearance:
         return Clearance(
-            min(self.cancellations, other.cancellations),
+            min(self.checked_to, other.checked_to),
             min(self.too_old_ms, other.too_old_ms),
             min(self.granted_at, other.granted_at),
             min(self.searched_to, other.searched_to),
@@ -53,13 +50,13 @@ class Clearance:
     def after_search(self, snapshot: Snapshot, began: float) -> Clearance:
         """Note a search for newer messages that `began` at a `time.monotonic`."""
         seconds = max(RECHECK_SECONDS, RECHECK_FACTOR * (self.granted_at - began))
-        return replace(self, searched_to=_log_end(snapshot), recheck_at=self.granted_at + seconds)
+        return replace(self, searched_to=last_append(snapshot), recheck_at=self.granted_at + seconds)
 
     def is_void(self, snapshot: Snapshot, group: str, rows: Sequence[pa.RecordBatch], now_ms: int) -> bool:
         """Return whether buffered messages need a new decision, for any reason."""
         return (
             self.expires_at(now_ms) <= time.monotonic()
-            or (self.recheck_at <= time.monotonic() and self.searched_to < _log_end(snapshot))
+            or (self.recheck_at <= time.monotonic() and self.searched_to < last_append(snapshot))
             or self.is_revoked(snapshot, group, rows)
         )
 
@@ -67,19 +64,30 @@ class Clearance:
         """Return the `time.monotonic` from which the messages' ages must be checked again."""
         return max(time.monotonic() + (self.too_old_ms - now_ms) / 1_000, self.granted_at + MIN_SECONDS)
 
+    def may_be_revoked(self, snapshot: Snapshot, group: str) -> bool:
+        """Return False if metadata shows that no message has been cancelled in a group since."""
+        if last_append(snapshot) <= self.checked_to:
+            return False
+        if snapshot.listed_files(COMMITLOG) is None:
+            return not snapshot.read(COMMITLOG, self._new_cancellations(group)).isEmpty()
+        return snapshot.may_have(COMMITLOG, self._new_cancellations(group))
+
     def is_revoked(self, snapshot: Snapshot, group: str, rows: Sequence[pa.RecordBatch]) -> bool:
-        """Return whether one of the messages may have been cancelled since. It runs no Spark job."""
-        if not rows or cancellation_count(snapshot) == self.cancellations:
+        """Return whether one of the messages may have been cancelled since.
+
+        It avoids Spark jobs, and so the log's end offsets, because a job can wait many seconds for a task slot.
+        """
+        if not rows or not self.may_be_revoked(snapshot, group):
             return False
         origins = pa.concat_arrays([origins_of(each) for each in rows])
-        new = (
-            equal_to(topic=CANCELLATION_TOPIC)
-            & between("queue_offset", self.cancellations)
-            & between("origin_offset", *pc.min_max(origins).as_py().values())
-            & one_of("claim", (cancel_claim(None), cancel_claim(group)))
-        )
-        found = snapshot.read_few(COMMITLOG, new)
+        near = between("origin_offset", *pc.min_max(origins).as_py().values())
+        found = snapshot.read_few(COMMITLOG, self._new_cancellations(group) & near)
         return found is None or bool(pc.any(pc.is_in(found["origin_offset"], origins)).as_py())
+
+    def _new_cancellations(self, group: str) -> RowFilter:
+        return between("append_seq", self.checked_to + 1) & one_of(
+            "claim", (cancel_claim(None), cancel_claim(group))
+        )
 
 
 def origins_of(rows: pa.RecordBatch | pa.Table) -> pa.Array:
@@ -87,5 +95,5 @@ def origins_of(rows: pa.RecordBatch | pa.Table) -> pa.Array:
     return pc.coalesce(rows["origin_offset"], rows["physical_offset"])
 
 
-def _log_end(snapshot: Snapshot) -> int:
-    return read_unverified_log_offsets(snapshot).next_offset
+def last_append(snapshot: Snapshot) -> int:
+    return snapshot.transaction_version(COMMITLOG)

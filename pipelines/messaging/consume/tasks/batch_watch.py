@@ -13,9 +13,8 @@ from commitlake.pipelines.engine.plugins.permits import PermitAddress, granting_
 from commitlake.pipelines.engine.spark_internals.sessions import is_local
 from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.run import ConsumerRun
-from commitlake.pipelines.messaging.consume.skipping.clearance import MIN_SECONDS, Clearance
+from commitlake.pipelines.messaging.consume.skipping.clearance import MIN_SECONDS, Clearance, last_append
 from commitlake.pipelines.reading.query.holds import is_paused_or_held
-from commitlake.pipelines.storage.log.cancelled import cancellation_count
 from commitlake.pipelines.storage.store.threads import spark_thread_pool
 
 _LOOPBACK = "127.0.0.1"
@@ -29,7 +28,7 @@ class BatchWatch:
     has not been read for that long, or if a message gets too old.
 
     Args:
-        origins: See `Clearance.is_revoked`. Without them, any cancellation ends the batch.
+        origins: See `Clearance.is_revoked`. Without them, any cancellation in the group ends the batch.
         fetched_at: The `time.monotonic` at which the fetch began.
         must_advance: The last batch was outdated before its first call, so this one's time counts from its first task.
 
@@ -92,12 +91,12 @@ class BatchWatch:
         # Even a poll that must stop makes some calls, so that frequent handovers cannot starve it.
         must_stop = self.was_asked and run.poll.must_stop()
         self._is_stopped |= must_stop or is_paused_or_held(snapshot, run.group.group, run.context.now_ms)
-        count, clearance = cancellation_count(snapshot), self._clearance
-        if count != clearance.cancellations and not self.is_revoked:
+        clearance = self._clearance
+        if not self.is_revoked and clearance.may_be_revoked(snapshot, run.group.group):
             self.is_revoked = self._origins is None or clearance.is_revoked(
                 snapshot, run.group.group, self._origins
             )
-            self._clearance = replace(clearance, cancellations=count)
+        self._clearance = replace(clearance, checked_to=last_append(snapshot))
         self._valid_at = self._fetched_at if self.is_revoked else began
 
     def _grant(self) -> float:

@@ -285,6 +285,16 @@ def test_stand_in_finds_the_rows_that_a_query_needs(spark, query, ids):
     assert found == ids
 
 
+def test_pushed_filters_is_deterministic(spark):
+    """Uses QueryPlan.deterministic."""
+    conditions = ("id > 1", "id < unix_millis(now())", "rand() < 0.5")
+    assert [pushed_filters.is_deterministic(spark.range(3).where(each)) for each in conditions] == [
+        True,
+        True,
+        False,
+    ]
+
+
 def test_projections_placeholder(spark):
     """Uses internalCreateDataFrame, UnsafeProjection, FilterEvaluatorFactory and ArrowConverters."""
     rows = pa.table({"id": [1, 2, 3]})
