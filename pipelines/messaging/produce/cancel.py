@@ -89,7 +89,7 @@ def _validate_keys(
 ) -> tuple[str, list[str]]:
     """Return the topic and the distinct keys."""
     if topic is None or unique_keys is None:
-        raise BadInput("cancel needs --topic and one or more unique keys, or --where.", code="MISSING_OPTION")
+        raise BadInput("Pass --topic and one or more unique keys, or --where.", code="MISSING_OPTION")
     if group is not None or dry_run:
         raise BadInput(
             f"{'--dry-run' if dry_run else '--group'} cannot be combined with unique keys. Name the keys in --where "
