@@ -27,12 +27,16 @@ _REAL_QUEUE = """
 """
 
 
-def property_sql(name: str, row: str = "log") -> str:
-    """Return SQL that extracts one property from a row's raw `properties` string, or NULL if it is absent."""
+def property_sql(name: str, row: str = "log", *, is_usual: bool = False) -> str:
+    """Return SQL that extracts one property from a row's raw `properties` string, or NULL if it is absent.
+
+    Args:
+        is_usual: Most rows have it, so a quick search for its name would only lengthen the generated code.
+    """
     # A pattern that starts with a literal is several times faster than one that backtracks to the last entry.
     pattern = f"concat(chr(2), '{name}', chr(1), '([^', chr(2), ']+)')"
     value = f"try_element_at(regexp_extract_all(concat(chr(2), {row}.properties), {pattern}), -1)"
-    return f"IF(contains({row}.properties, '{name}'), {value}, NULL)"
+    return value if is_usual else f"IF(contains({row}.properties, '{name}'), {value}, NULL)"
 
 
 _CANCELS, _UNIQUE_KEY = property_sql("TIMER_DEL_UNIQKEY"), property_sql("UNIQ_KEY")
