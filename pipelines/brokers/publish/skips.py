@@ -7,7 +7,7 @@ from commitlake.pipelines.messaging.consume.fetching.batches import FetchBatch
 from commitlake.pipelines.messaging.consume.offsets.truncations import KnownTruncations
 from commitlake.pipelines.reading.query.cancelled import is_cancelled_in, with_cancellations, with_owner
 from commitlake.pipelines.storage.encodings.skip_reasons import SkipReason
-from commitlake.pipelines.storage.log.cancelled_origins import origins_of
+from commitlake.pipelines.storage.log.cancelled_origins import origin_spans
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.row_filter import RowFilter
@@ -29,7 +29,7 @@ def skip_cancelled(
     snapshot = context.store.snapshot()
     if (
         not batch.spans
-        or (found := with_cancellations(snapshot, unsent, origins_of(snapshot, batch.spans))) is None
+        or (found := with_cancellations(snapshot, unsent, origin_spans(snapshot, batch.spans))) is None
     ):
         return None
     is_cancelled = is_cancelled_in(F.lit(group)) | is_cancelled_in(F.col("group"))

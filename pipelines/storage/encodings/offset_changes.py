@@ -46,7 +46,7 @@ class Cursor:
 
 @dataclass(frozen=True)
 class OffsetChange:
-    """What a writer is about to do to a cursor.
+    """A pending change of a cursor.
 
     Attributes:
         next_offset: Where the client continues, if its offset jumps.

@@ -21,10 +21,10 @@ def may_be_cancelled(snapshot: Snapshot, group: str, spans: Sequence[Span]) -> b
     """Return False if metadata shows that no record in these ranges of the log is cancelled in a group."""
     if not spans or not cancellation_count(snapshot):
         return False
-    return bool(_sources(snapshot, group, origins_of(snapshot, spans)))
+    return bool(_sources(snapshot, group, origin_spans(snapshot, spans)))
 
 
-def origins_of(snapshot: Snapshot, spans: Sequence[Span]) -> list[Span]:
+def origin_spans(snapshot: Snapshot, spans: Sequence[Span]) -> list[Span]:
     """Return a range that covers the first offsets of the messages that have a record in some sorted ranges of the log."""
     first, last = spans[0][0], spans[-1][1]
     has_older_origins = snapshot.may_have(

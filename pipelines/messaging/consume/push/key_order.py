@@ -19,7 +19,7 @@ def share_keys(some: Sequence[pa.RecordBatch], others: Sequence[pa.RecordBatch])
 
 
 def await_same_keys(queue: BufferedQueue, rows: pa.RecordBatch, chunks: Iterable[Chunk]) -> None:
-    """Have a queue wait at the first of its new messages whose keys are in a process, until that chunk has ended."""
+    """Block a queue at the first of its new messages whose keys are in a process, until that chunk has ended."""
     for chunk in chunks:
         same = rows.filter(
             pc.is_in(rows["key_hash"], pa.array(_hashes(chain.from_iterable(chunk.identities))))

@@ -250,7 +250,7 @@ class PushDelivery(Delivery):
         self._processes.close()
 
     def _drop_skippable(self, snapshot: Snapshot) -> None:
-        """Have a queue's messages pulled again if one of them may be cancelled, too old or replaced by now."""
+        """Rewind a queue's buffer if one of its messages may be cancelled, too old or replaced by now."""
         for queue, (clearance, rows) in self._pool.cleared().items():
             renewed = None
             if not clearance.is_void(snapshot, self._group, rows, self._context.now_ms):
