@@ -23,7 +23,7 @@ from commitlake.pipelines.workflows.cycle.consuming import ConsumerRounds
         "Listener calls": "batch_size consume_timeout max_reconsume_times retry_delays "
         "suspend_current_queue_time_millis hook trace",
         "Where to start": "from_ timestamp read_from replica",
-        "Limits": "max_rate max_age newest_only max_messages max_bytes max_seconds for_",
+        "Limits": "max_rate fair_by max_rate_per_key max_age newest_only max_messages max_bytes max_seconds for_",
         "Several clients": "rebalance model client_id clients strategy rooms config offsets_file",
         "Metrics": "metrics_port metrics_host",
     }
@@ -79,6 +79,15 @@ def consume(
     ] = None,
     max_rate: Annotated[
         float | None, typer.Option(help="Messages per second for the whole group, including retries.")
+    ] = None,
+    fair_by: Annotated[
+        str | None,
+        typer.Option(
+            metavar="PROPERTY", help="Let the values of this property, such as tenant or TAGS, take turns."
+        ),
+    ] = None,
+    max_rate_per_key: Annotated[
+        float | None, typer.Option(help="Messages per second for each value of --fair-by, including retries.")
     ] = None,
     max_age: Annotated[
         str | None,
@@ -206,6 +215,8 @@ def consume(
         max_bytes=max_bytes,
         max_seconds=max_seconds,
         max_rate=max_rate,
+        fair_by=fair_by,
+        max_rate_per_key=max_rate_per_key,
         max_age=max_age,
         newest_only=newest_only,
         retry_delays=retry_delays,

@@ -20,6 +20,7 @@ from commitlake.schemas.holes import HOLES
 from commitlake.schemas.in_flight import IN_FLIGHT
 from commitlake.schemas.ingestions import INGESTIONS
 from commitlake.schemas.job_runs import JOB_RUNS
+from commitlake.schemas.key_positions import KEY_POSITIONS
 from commitlake.schemas.materialized_tables import MATERIALIZED_TABLES
 from commitlake.schemas.message_index import MESSAGE_INDEX
 from commitlake.schemas.offset_history import OFFSET_HISTORY
@@ -79,6 +80,7 @@ TABLES = (
     SKIPS,
     OFFSET_HISTORY,
     FINISHED_AHEAD,
+    KEY_POSITIONS,
 )
 TABLES_BY_NAME = {table.name: table for table in TABLES}
 
@@ -104,6 +106,7 @@ __all__ = [
     "INGESTIONS",
     "IN_FLIGHT",
     "JOB_RUNS",
+    "KEY_POSITIONS",
     "MATERIALIZED_TABLES",
     "MESSAGE_INDEX",
     "OFFSET_HISTORY",

@@ -11,7 +11,7 @@ SKIPS = Table(
         ("source_offset", "long", "physical offset of the record that was left out"),
         ("origin_offset", "long", "physical offset of the original message"),
         ("generation", "long", "generation of the queue's offset, so that a reset lets the group decide again"),
-        ("reason", "string", "cancelled, too_old or replaced"),
+        ("reason", "string", "cancelled, too_old or replaced; for a key that lagged, also filtered or passed"),
         ("skipped_ms", "long", "time of the decision, epoch milliseconds"),
     ),
     key=("source_offset", "group", "client_id", "generation"),

@@ -30,6 +30,7 @@ from commitlake.pipelines.messaging.consume.options import (
     read_queue_config,
 )
 from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
+from commitlake.pipelines.storage.rocketmq.limits import RESERVED_PROPERTIES
 from commitlake.pipelines.storage.rocketmq.names import TRACE_TOPIC
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
 from commitlake.pipelines.times import parse_duration_ms
@@ -58,6 +59,8 @@ class ConsumerArguments:
     max_bytes: int | None = None
     max_seconds: float | None = None
     max_rate: float | None = None
+    fair_by: str | None = None
+    max_rate_per_key: float | None = None
     max_age: str | None = None
     newest_only: bool = False
     batch_size: int = 1
@@ -82,6 +85,10 @@ class ConsumerArguments:
     @property
     def is_broadcasting(self) -> bool:
         return parse_choice("--model", self.model, Model) == Model.broadcasting
+
+    @property
+    def has_rate(self) -> bool:
+        return (self.max_rate, self.max_rate_per_key) != (None, None)
 
     @property
     def has_limit(self) -> bool:
@@ -130,8 +137,14 @@ class ConsumerArguments:
         if max_reconsume_times is None:
             # RocketMQ retries orderly messages forever by default (docs/rocketmq/delay-retry-transaction.md 4.7).
             max_reconsume_times = INT_MAX if orderly and not group.has_retry_limit else group.retry_max_times
-        if self.max_rate is not None:
-            _expect_rate(self.max_rate, self.batch_size)
+        for option, rate in (("--max-rate", self.max_rate), ("--max-rate-per-key", self.max_rate_per_key)):
+            if rate is not None:
+                _expect_rate(option, rate, self.batch_size)
+        if self.fair_by is not None and orderly:
+            raise conflict(
+                f"--fair-by would reorder the queues of group {group.group}, which is orderly. Omit it, or pass "
+                "--no-orderly."
+            )
         if self.retry_delays is not None and is_broadcasting:
             raise conflict(
                 "--retry-delays cannot be combined with --model broadcasting, which has no retries."
@@ -153,18 +166,32 @@ class ConsumerArguments:
             None if self.max_age is None else _parse_max_age_ms(self.max_age),
             self.newest_only,
             self.trace,
+            self.fair_by,
+            self.max_rate_per_key,
         )
 
     def expect_no_conflict(self) -> None:
-        """Raise BadInput if `max_rate`, `newest_only`, `offsets_file` or `trace` contradicts another argument."""
+        """Raise BadInput if a rate, `fair_by`, `newest_only`, `offsets_file` or `trace` contradicts another argument."""
+        if self.fair_by is not None:
+            _expect_key_property(self.fair_by)
+            if self.offsets_file is not None or self.read_from == ReadFrom.memory:
+                raise conflict(
+                    "--fair-by keeps the position of each lagging key in the store, so it cannot be combined with "
+                    "--offsets-file or --read-from memory."
+                )
+        elif self.max_rate_per_key is not None:
+            raise conflict(
+                "--max-rate-per-key needs --fair-by, which names the property whose values are the keys."
+            )
         if self.newest_only and (self.rebalance or (self.clients and not self.is_broadcasting)):
             raise conflict(
                 "--newest-only cannot be combined with --rebalance or --clients, because messages with the same keys can be "
                 "in different queues, and their calls must not overlap. Run one instance; a second one is its standby."
             )
-        if self.max_rate is not None and self.is_broadcasting and not self.clients:
+        if self.has_rate and self.is_broadcasting and not self.clients:
+            option = "--max-rate-per-key" if self.max_rate is None else "--max-rate"
             raise conflict(
-                "--max-rate limits the whole group, so --model broadcasting needs --clients with the names of all its "
+                f"{option} limits the whole group, so --model broadcasting needs --clients with the names of all its "
                 "clients. Each gets an equal part of the rate."
             )
         if self.offsets_file is not None and not self.is_broadcasting:
@@ -177,16 +204,29 @@ class ConsumerArguments:
             )
 
 
-def _expect_rate(max_rate: float, batch_size: int) -> None:
+def _expect_key_property(name: str) -> None:
+    if not isinstance(name, str) or not name.isprintable() or not name or name != name.strip():
+        raise BadInput(
+            f"--fair-by is {name!r}; expected the name of a property, such as tenant or TAGS.",
+            code="INVALID_OPTION",
+        )
+    if name in RESERVED_PROPERTIES and name not in ("KEYS", "TAGS"):
+        raise BadInput(
+            f"--fair-by is {name!r}, which the store sets itself. Name a property of your own, TAGS or KEYS.",
+            code="INVALID_OPTION",
+        )
+
+
+def _expect_rate(option: str, max_rate: float, batch_size: int) -> None:
     if type(max_rate) is bool or not isinstance(max_rate, int | float) or not 0 < max_rate < math.inf:
         raise BadInput(
-            f"--max-rate is {max_rate!r}; expected a number of messages per second above 0.",
+            f"{option} is {max_rate!r}; expected a number of messages per second above 0.",
             code="INVALID_OPTION",
         )
     if batch_size > max(max_rate / 10, 1):
         raise conflict(
-            f"--batch-size is {batch_size}, so one call could exceed --max-rate {max_rate:g} by more than a tenth. Lower "
-            f"--batch-size to {max(int(max_rate / 10), 1)}, or raise --max-rate to {10 * batch_size}."
+            f"--batch-size is {batch_size}, so one call could exceed {option} {max_rate:g} by more than a tenth. Lower "
+            f"--batch-size to {max(int(max_rate / 10), 1)}, or raise {option} to {10 * batch_size}."
         )
 
 

@@ -34,6 +34,8 @@ def consume(
     max_bytes: int | None = None,
     max_seconds: float | None = None,
     max_rate: float | None = None,
+    fair_by: str | None = None,
+    max_rate_per_key: float | None = None,
     max_age: str | None = None,
     newest_only: bool = False,
     batch_size: int = 1,
@@ -82,6 +84,10 @@ def consume(
         max_seconds: Stop starting listener calls after about this long.
         max_rate: The most messages per second, including retries, across the group's threads, processes, tasks and
             instances. Each instance gets a part in proportion to its queues. `batch_size` may be up to a tenth of it.
+        fair_by: The name of a property, such as "tenant" or "TAGS". Its values are keys that take turns, so that one
+            key's backlog does not delay the others. The messages without it share a key. `RetryLater` then holds only
+            its key, and a call has messages of only one key. Set `consume_threads` too if calls can be slow.
+        max_rate_per_key: Like `max_rate`, for each key of `fair_by`.
         max_age: Skip a message once this long has passed since it first fell due, such as "1h", also between its
             retries. A redrive restarts the age.
         newest_only: Skip a message if the topic has a newer one with the same set of `keys` that passes the filter and is

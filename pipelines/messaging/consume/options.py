@@ -135,6 +135,8 @@ class CallOptions:
         max_age_ms: How long after it first fell due a message may still be called.
         newest_only: Skip a message if a newer one has the same keys.
         is_traced: Report the start and duration of each call.
+        fair_by: The property whose values take turns.
+        max_rate_per_key: The messages per second of each such value.
     """
 
     batch_size: int = 1
@@ -148,6 +150,8 @@ class CallOptions:
     max_age_ms: int | None = None
     newest_only: bool = False
     is_traced: bool = False
+    fair_by: str | None = None
+    max_rate_per_key: float | None = None
 
     @property
     def is_serial(self) -> bool:

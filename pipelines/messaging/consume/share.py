@@ -117,7 +117,7 @@ class QueueShare:
         """After `track`, take the locks that a poll needs. Return the number of unread queues that other runs hold."""
         locks, unread = self.locks, assigned.unread
         # A run's part of the rate follows from its locks, so it takes those of its empty queues too.
-        needs_all = self.member.arguments.max_rate is not None or self.member.arguments.newest_only
+        needs_all = self.member.arguments.has_rate or self.member.arguments.newest_only
         locks_all = self.is_long_running or (needs_all and bool(unread))
         wanted = self.instances.entries | (assigned.lock_names if locks_all else unread)
         if not wanted:

@@ -9,3 +9,6 @@ class SkipReason(StrEnum):
     CANCELLED = "cancelled"
     TOO_OLD = "too_old"
     REPLACED = "replaced"
+    # The message's key lagged, and then the group narrowed its filter, or was reset or unsubscribed.
+    FILTERED = "filtered"
+    PASSED = "passed"

@@ -89,6 +89,16 @@ class TopicConfig:
         return self.topic_filter_type == MULTI_TAG
 
     @property
+    def has_priorities(self) -> bool:
+        return self.attributes.get("message.type") == "PRIORITY"
+
+    def urgency_of(self, queue_id: int, settings: Settings) -> int:
+        """Return a number that is higher for the queues that consumers take first; 0 in a topic without priorities."""
+        if not self.has_priorities:
+            return 0
+        return queue_id if settings["priorityOrderAsc"] else -queue_id
+
+    @property
     def is_readable(self) -> bool:
         return bool(self.perm & PERM_READ)
 

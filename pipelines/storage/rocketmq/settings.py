@@ -198,6 +198,11 @@ SETTINGS: Mapping[str, Setting] = {
         host,
     ),
     "enablePropertyFilter": Setting(True, "Whether subscriptions may use SQL92 filters.", true_or_false),
+    "priorityOrderAsc": Setting(
+        True,
+        "Whether higher numbers go first in a topic with priorities. If false, 0 goes first.",
+        true_or_false,
+    ),
     "slaveReadEnable": Setting(False, "Whether consumers may read from a slave.", true_or_false),
     "accessMessageInMemoryMaxRatio": Setting(
         40,

@@ -16,6 +16,7 @@ from commitlake.pipelines.errors import BadInput, with_period
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
 
 _TEXT, _INTEGER, _NUMBER, _FLAG = (str,), (int,), (int, float), (bool,)
+_RATES = ("max_rate", "max_rate_per_key")
 # The types that each key accepts. A key is the option of `consume`, with underscores.
 KEYS: Mapping[str, tuple[type, ...]] = {
     "listener": _TEXT,
@@ -29,6 +30,8 @@ KEYS: Mapping[str, tuple[type, ...]] = {
     "max_bytes": _INTEGER,
     "max_seconds": _NUMBER,
     "max_rate": _NUMBER,
+    "fair_by": _TEXT,
+    "max_rate_per_key": _NUMBER,
     "max_age": _TEXT,
     "newest_only": _FLAG,
     "batch_size": _INTEGER,
@@ -153,10 +156,11 @@ def _expect_distinct(file: Path, consumers: tuple[ConsumerArguments, ...]) -> No
                 "topic, or use two groups.",
                 one.group,
             )
-        if one.group == other.group and not shares_topic and (one.max_rate, other.max_rate) != (None, None):
+        rates = [key for key in _RATES if (getattr(one, key), getattr(other, key)) != (None, None)]
+        if one.group == other.group and not shares_topic and rates:
             raise _invalid(
                 file,
-                "The key max_rate limits the whole group, but two tables read different topics. Use two groups and "
+                f"The key {rates[0]} limits the whole group, but two tables read different topics. Use two groups and "
                 "divide the rate between them, or one table without a topic, which reads all subscriptions.",
                 one.group,
             )

@@ -15,6 +15,7 @@ from pyspark.sql import Row
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.messaging.consume.offsets.history import ClientChange, with_history
+from commitlake.pipelines.messaging.consume.offsets.keys import key_position_writes
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.subscriptions.stored import (
     Subscription,
@@ -22,6 +23,7 @@ from commitlake.pipelines.messaging.consume.subscriptions.stored import (
     stored_subscription,
 )
 from commitlake.pipelines.messaging.retry.send_back import claim_prefix
+from commitlake.pipelines.storage.encodings.key_positions import KeyPositions, ReadQueue
 from commitlake.pipelines.storage.encodings.offset_changes import Cause, Cursor, OffsetChange
 from commitlake.pipelines.storage.encodings.retry_positions import (
     RetryPositions,
@@ -73,6 +75,7 @@ class OffsetAdvance:
         may_decrease: The offset may decrease if it still equals `was`.
         origin: In a queue of `%RETRY%group`, the topic whose position moves. None moves the queue's own offset.
         is_start: The run begins at `next_offset`, and has not read the messages before it.
+        keys: How far the run has read beyond `next_offset`. None leaves the stored positions of the keys alone.
     """
 
     queue: Queue
@@ -83,6 +86,7 @@ class OffsetAdvance:
     may_decrease: bool = False
     origin: str | None = None
     is_start: bool = False
+    keys: KeyPositions | None = None
 
     def is_reset(self, found: Offset | None) -> bool:
         """Return whether the queue was reset after the run read it."""
@@ -173,6 +177,7 @@ def plan_commit(
     moved: dict[Queue, RetryPositions] = {}
     recorded: dict[Queue, int] = {}
     reset, taken, changes = [], [], list[ClientChange]()
+    keys: dict[ReadQueue, tuple[int, KeyPositions]] = {}
     for each in reached:
         found = _found(snapshot, group, known, each)
         is_accepted = each.moves(found) and not each.is_reset(found) and not each.is_taken(found)
@@ -196,10 +201,13 @@ def plan_commit(
             now = changed.get(each.queue) or found
             assert now is not None, "a queue without an offset gets one"
             recorded[each.queue] = now.next_offset
+        if each.keys is not None and each.queue in recorded:
+            keys[ReadQueue(*each.queue, client_id, each.origin or "")] = each.generation, each.keys
     by_client = _position_offsets(moved, known)
     by_client.setdefault(client_id, {}).update(changed)
     writes = _offset_writes(snapshot, group, by_client, rows, now_ms, moved)
     writes = with_history(snapshot, group, changes, writes, now_ms)
+    writes += key_position_writes(snapshot, group, keys)
     return Plan(writes, {"reset": reset, "taken": taken, "recorded": recorded})
 
 

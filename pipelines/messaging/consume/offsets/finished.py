@@ -1,6 +1,6 @@
 """Remember the calls that have ended above a queue's committed offset, so that no later batch or run repeats them."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 from pyspark.sql import Row
@@ -8,6 +8,7 @@ from pyspark.sql import Row
 from commitlake.pipelines.messaging.consume.offsets.committed import keyed_write, read_offsets
 from commitlake.pipelines.messaging.consume.offsets.position import ConsumerPosition
 from commitlake.pipelines.messaging.consume.queues import Queue
+from commitlake.pipelines.storage.encodings.offset_blocks import from_blocks, to_blocks
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import FINISHED_AHEAD
@@ -15,28 +16,6 @@ from commitlake.schemas import FINISHED_AHEAD
 # Sorted offsets, by queue and generation.
 type _Finished = dict[tuple[Queue, int], np.ndarray]
 _NONE = np.empty(0, np.int64)
-
-
-def to_blocks(offsets: np.ndarray) -> list[tuple[int, int]]:
-    """Encode sorted offsets as the columns `queue_offset` and `bits` of `finished_ahead`.
-
-    >>> to_blocks(np.array([1, 2, 191]))
-    [(2, 6), (191, -9223372036854775808)]
-    """
-    _, firsts, counts = np.unique(offsets >> 6, return_index=True, return_counts=True)
-    bits = np.bitwise_or.reduceat(1 << (offsets & 63), firsts)
-    return list(zip(offsets[firsts + counts - 1].tolist(), bits.tolist(), strict=True))
-
-
-def from_blocks(blocks: Iterable[tuple[int, int]]) -> np.ndarray:
-    """Reverse `to_blocks`.
-
-    >>> from_blocks([(191, -(2**63)), (2, 6)]).tolist()
-    [1, 2, 191]
-    """
-    highest, bits = np.array(sorted(blocks), np.int64).reshape(-1, 2).T
-    rows, places = np.nonzero(bits[:, None] >> np.arange(64) & 1)
-    return (highest[rows] & ~63) + places
 
 
 class FinishedAhead:

@@ -85,22 +85,26 @@ def with_others(
 ) -> tuple[tuple[Write, ...], list[tuple[Deferring, CommittedOffsets]]]:
     """Add other trackers' deferred offsets to a planned write. Returns the writes, and each included tracker's result.
 
-    A tracker is left out if its plan fails, also writes history, or concerns rows that are already written. Its own commit
-    then follows.
+    A tracker is left out if its plan fails, also writes another table, or concerns rows that are already written. Its own
+    commit then follows.
     """
     writes, included = list(own), []
-    if snapshot.groups_share_file(CONSUMER_OFFSETS) or len(own) > 1:
+    if snapshot.groups_share_file(CONSUMER_OFFSETS) or not _has_only_offsets(own):
         return tuple(own), []
     taken = {partition for write in writes for partition in _partitions(write)}
     for tracker in others:
         with suppress(Exception):
             plan = tracker.plan_deferred(snapshot)
             partitions = {partition for write in plan.writes for partition in _partitions(write)}
-            if len(plan.writes) <= 1 and not partitions & taken:
+            if _has_only_offsets(plan.writes) and not partitions & taken:
                 taken |= partitions
                 writes += plan.writes
                 included.append((tracker, plan.result))
     return (_joined(snapshot, writes),) if len(writes) > 1 else tuple(writes), included
+
+
+def _has_only_offsets(writes: Sequence[Write]) -> bool:
+    return len(writes) <= 1 and all(write.table is CONSUMER_OFFSETS for write in writes)
 
 
 def _partitions(write: Write) -> set[tuple[str, str]]:
