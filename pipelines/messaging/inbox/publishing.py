@@ -7,6 +7,7 @@ from commitlake.pipelines.messaging.inbox.directory import RULES_FILE, move
 from commitlake.pipelines.messaging.inbox.store_rules import StoreRules, TopicRule
 from commitlake.pipelines.messaging.inbox.writing import temporary_file
 from commitlake.pipelines.messaging.produce.put_topics import PutTopics
+from commitlake.pipelines.storage.log.priority import lowest_priority
 from commitlake.pipelines.storage.metadata.permissions import store_writing_violation
 from commitlake.pipelines.storage.metadata.topics import TopicConfig, read_topics
 from commitlake.pipelines.storage.rocketmq.names import belongs_to_group, is_system_topic
@@ -42,6 +43,7 @@ def store_rules(topics: PutTopics) -> StoreRules:
         {name: _rule(topics.existing[name], violations.get(name)) for name in names},
         _rule(new, None if is_template_usable else "the template of new topics, TBW102, accepts no messages"),
         store_writing_violation(settings),
+        {name: lowest_priority(levels, settings) for name, levels in topics.priority_levels.items()},
     )
 
 

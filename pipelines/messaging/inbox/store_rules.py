@@ -38,12 +38,14 @@ class StoreRules:
     Attributes:
         new_topic: The rule of a topic that a put would create.
         violation: Why the whole store accepts no messages.
+        lowest_priorities: For each topic with priorities, the queue of a message that has none.
     """
 
     settings: Settings = field(default_factory=Settings)
     topics: Mapping[str, TopicRule] = field(default_factory=dict)
     new_topic: TopicRule = TopicRule(4, 4)  # noqa: RUF009
     violation: str | None = None
+    lowest_priorities: Mapping[str, int] = field(default_factory=dict)
 
     def encode(self) -> bytes:
         """Serialize the rules. Other settings are left out, because they may name hosts and paths."""
@@ -61,4 +63,5 @@ class StoreRules:
             {name: TopicRule(*rule) for name, rule in dict(stored["topics"]).items()},
             TopicRule(*stored["new_topic"]),
             stored["violation"],
+            dict(stored.get("lowest_priorities", {})),
         )

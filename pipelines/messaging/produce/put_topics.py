@@ -48,6 +48,12 @@ class PutTopics:
         return QueueNums(by_topic, max(self.config("").write_queue_nums, 1))
 
     @property
+    def priority_levels(self) -> dict[str, int]:
+        """The number of levels of each topic with priorities."""
+        topics = sorted(topic for topic, config in self.existing.items() if config.has_priorities)
+        return {topic: max(self.existing[topic].write_queue_nums, 1) for topic in topics}
+
+    @property
     def multi_tag(self) -> list[str]:
         """Existing topics with the filter type MULTI_TAG."""
         return sorted(topic for topic, config in self.existing.items() if config.is_multi_tag)
