@@ -45,6 +45,12 @@ def topics(
     queues: Annotated[int | None, typer.Option(help="Number of read and write queues. Default: 16.")] = None,
     read_queues: Annotated[int | None, typer.Option(help="Number of queues that consumers read.")] = None,
     write_queues: Annotated[int | None, typer.Option(help="Number of queues that producers write.")] = None,
+    priorities: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N", help="Give the topic the priority levels 0 to N-1, with one queue per level."
+        ),
+    ] = None,
     perm: Annotated[
         str | None, typer.Option(help="Topic permissions: letters of RWX, or 0 to 7. Default: RW.")
     ] = None,
@@ -58,7 +64,7 @@ def topics(
         list[str] | None,
         typer.Option(
             metavar="+NAME=VALUE|-NAME",
-            help="Set or remove a topic attribute, such as +message.type=FIFO. Stored but ignored.",
+            help="Set or remove a topic attribute, such as +message.type=FIFO. Only the type PRIORITY has an effect.",
         ),
     ] = None,
     unique_for: Annotated[
@@ -158,6 +164,7 @@ def topics(
         queues=queues,
         read_queues=read_queues,
         write_queues=write_queues,
+        priorities=priorities,
         perm=perm,
         order=order,
         filter_type=filter_type,

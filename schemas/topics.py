@@ -20,8 +20,8 @@ TOPICS = Table(
         (
             "attributes",
             "map",
-            "RocketMQ's attributes, stored but unused; commitlake.queue.changes lists where keys moved, and "
-            "commitlake.unique.ms is the window of a unique topic",
+            "RocketMQ's attributes, of which only message.type=PRIORITY has an effect; commitlake.queue.changes lists "
+            "where keys moved, and commitlake.unique.ms is the window of a unique topic",
         ),
     ),
     key=("topic",),

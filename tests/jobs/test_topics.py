@@ -47,6 +47,24 @@ def test_create_update_and_delete_a_topic(topics, store):
     assert store.topics.where("topic = 'orders'").count() == 0
 
 
+def test_priorities_make_a_queue_per_level(topics, store):
+    made = [topics("create", "mail", "--priorities", 4) for _ in range(2)]
+    assert [each.result["topics"] for each in made] == [1, 0]
+    row = store.topics.where("topic = 'mail'").first()
+    assert (row.read_queue_nums, row.write_queue_nums, row.attributes) == (4, 4, {"message.type": "PRIORITY"})
+    assert "ignored" not in made[0].stderr + topics("list").stderr
+    refused = [
+        topics("create", *arguments).result["error_code"]
+        for arguments in (
+            ("other", "--priorities", 0),
+            ("other", "--priorities", 4, "--read-queues", 4),
+            ("other", "--priorities", 4, "--attributes", "+message.type=FIFO"),
+            ("%DLQ%g", "--priorities", 4),
+        )
+    ]
+    assert refused == ["INVALID_OPTION", "CONFLICTING_OPTIONS", "CONFLICTING_OPTIONS", "INVALID_TOPIC"]
+
+
 def test_stranded_queues_are_reported(harness: Callable[..., StoreHarness]) -> None:
     store = harness()
     store.put(START_MS, *({"topic": "T", "queue_id": queue_id} for queue_id in range(4)))

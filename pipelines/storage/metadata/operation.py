@@ -15,7 +15,7 @@ from commitlake.pipelines.storage.metadata.groups import (
     read_groups,
 )
 from commitlake.pipelines.storage.metadata.ignored import describe_ignored
-from commitlake.pipelines.storage.metadata.stranding import expect_nothing_stranded
+from commitlake.pipelines.storage.metadata.stranding import expect_no_orderly_group, expect_nothing_stranded
 from commitlake.pipelines.storage.metadata.topic_warnings import (
     commit_topics,
     pending_warnings,
@@ -85,6 +85,7 @@ def create_topic(
     queues: int | None = None,
     read_queues: int | None = None,
     write_queues: int | None = None,
+    priorities: int | None = None,
     perm: int | str | None = None,
     order: bool | None = None,
     filter_type: str | None = None,
@@ -98,10 +99,13 @@ def create_topic(
         queues: Number of read and write queues. Default: 16.
         read_queues: Number of queues that consumers read. Overrides `queues`.
         write_queues: Number of queues that producers write. Overrides `queues`.
+        priorities: Number of priority levels, which are numbered from 0. The topic gets RocketMQ's type `PRIORITY` and
+            one queue per level, so omit the other queue options. It refuses sharding keys, selectors, explicit queues
+            and orderly groups.
         perm: Permissions, as letters of `RWX` or a number from 0 to 7. Default: `RW`.
         order: RocketMQ's global ordering flag. Stored but ignored.
         filter_type: `SINGLE_TAG` (the default) or `MULTI_TAG`.
-        attributes: RocketMQ attributes, each written `+name=value`. Stored but ignored.
+        attributes: RocketMQ attributes, each written `+name=value`. Only `+message.type=PRIORITY` has an effect.
         unique_for: Accept each `unique_key` only once within this time, such as "30d". It starts when a message arrives in
             the topic, and a delayed message also holds its key while it waits. "off" is the default.
 
@@ -110,7 +114,8 @@ def create_topic(
             shorter than `unique_for`, or the store is a slave.
     """
     columns = _topic_columns(queues, read_queues, write_queues, perm, order, filter_type)
-    config = TopicConfig(name, **columns, attributes=altered_attributes(None, _as_list(attributes)))
+    columns, attributes = _with_priorities(columns, _as_list(attributes), priorities)
+    config = TopicConfig(name, **columns, attributes=altered_attributes(None, attributes))
     config = config.with_unique_for(0 if unique_for is None else parse_window_ms(unique_for))
 
     def plan(snapshot: Snapshot) -> Plan:
@@ -132,6 +137,7 @@ def update_topic(
     queues: int | None = None,
     read_queues: int | None = None,
     write_queues: int | None = None,
+    priorities: int | None = None,
     perm: int | str | None = None,
     order: bool | None = None,
     filter_type: str | None = None,
@@ -144,28 +150,32 @@ def update_topic(
     Warns if the change lets a key's new messages overtake its unread ones.
 
     The options are those of `create_topic`. In addition, `-name` in `attributes` removes an attribute. A new
-    `unique_for` also applies to the keys of the messages that the topic already has.
+    `unique_for` also applies to the keys of the messages that the topic already has. Stored messages stay in their
+    queues if `priorities` changes. To remove the priorities, pass `attributes="-message.type"`.
 
     Args:
-        force: Close queues that have unread or pending messages, and move keys although an orderly group is behind.
+        force: Close queues that have unread or pending messages, move keys although an orderly group is behind, and add
+            priorities although an orderly group subscribes.
 
     Raises:
         BadInput: If no option is given or one is invalid, the topic does not exist, the change needs `force`, or the
             store is a slave.
     """
     columns = _topic_columns(queues, read_queues, write_queues, perm, order, filter_type)
+    columns, changes = _with_priorities(columns, _as_list(attributes), priorities)
     window_ms = None if unique_for is None else parse_window_ms(unique_for)
-    if not columns and not attributes and window_ms is None:
+    if not columns and not changes and window_ms is None:
         raise BadInput(
             f"Nothing to update for topic {name}; give at least one option, such as --queues.",
             code="MISSING_OPTION",
         )
 
     def plan(snapshot: Snapshot) -> Plan:
-        update = plan_update_topic(snapshot, name, columns, _as_list(attributes), window_ms)
+        update = plan_update_topic(snapshot, name, columns, changes, window_ms)
         expect_retention_covers({name: window_ms or 0}, settings_now(snapshot))
         if not force:
-            after = with_topic_updated(read_topics(snapshot), name, columns, (), snapshot.store.settings)
+            after = with_topic_updated(read_topics(snapshot), name, columns, changes, snapshot.store.settings)
+            expect_no_orderly_group(snapshot, after[name])
             expect_nothing_stranded(snapshot, name, after[name])
         return update
 
@@ -370,6 +380,24 @@ def _topic_columns(
         order=order,
         topic_filter_type=filter_type,
     )
+
+
+def _with_priorities(
+    columns: dict[str, Any], attributes: Sequence[str], levels: int | None
+) -> tuple[dict[str, Any], Sequence[str]]:
+    """Add the queues and the attribute that `priorities` stands for. Raises BadInput if other options set them too."""
+    if levels is None:
+        return columns, attributes
+    if type(levels) is not int or levels < 1:
+        raise BadInput(f"The number of priorities is {levels!r}; expected 1 or more.", code="INVALID_OPTION")
+    queues = {"read_queue_nums": levels, "write_queue_nums": levels}
+    if queues.keys() & columns.keys() or any("message.type" in change for change in attributes):
+        raise BadInput(
+            "--priorities sets the topic's queues and its attribute message.type. Omit --queues, --read-queues, "
+            "--write-queues and that attribute.",
+            code="CONFLICTING_OPTIONS",
+        )
+    return columns | queues, [*attributes, "+message.type=PRIORITY"]
 
 
 def _columns(defaults: TopicConfig | SubscriptionGroupConfig, **values: Any) -> dict[str, Any]:

@@ -15,6 +15,7 @@ from commitlake.pipelines.storage.metadata.topic_warnings import (
 from commitlake.pipelines.storage.metadata.topics import TopicConfig, read_topics
 from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX
 from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.schemas import SUBSCRIPTIONS
 
 
 def expect_nothing_stranded(snapshot: Snapshot, name: str, new: TopicConfig | None) -> None:
@@ -28,6 +29,25 @@ def expect_nothing_stranded(snapshot: Snapshot, name: str, new: TopicConfig | No
             f"{'Deleting' if new is None else 'This change of'} topic {name} would {', and '.join(losses)}. Nothing was "
             "changed. Let the groups consume those messages first, or repeat the command with --force.",
             code="TOPIC_HAS_UNREAD_MESSAGES",
+        )
+
+
+def expect_no_orderly_group(snapshot: Snapshot, new: TopicConfig) -> None:
+    """Raise BadInput if an existing topic would get priorities, which would stop an orderly group that subscribes to it."""
+    if not new.has_priorities or read_topics(snapshot)[new.topic].has_priorities:
+        return
+    groups, subscribers = (
+        read_groups(snapshot),
+        {row.group for row in snapshot.rows(SUBSCRIPTIONS, topic=new.topic)},
+    )
+    if orderly := sorted(
+        name for name in subscribers & groups.keys() if groups[name].consume_message_orderly
+    ):
+        raise BadInput(
+            f"Orderly groups cannot consume a topic with priorities, so this change of {new.topic} would stop "
+            f"{listed(orderly)}. Nothing was changed. Unsubscribe those groups, update them with --no-orderly, or "
+            "repeat the command with --force.",
+            code="INVALID_TOPIC",
         )
 
 

@@ -106,6 +106,13 @@ def topic_warnings(old: TopicConfig | None, new: TopicConfig, backlog: TopicBack
         yield f"groups cannot consume {new.topic} without the permission R. To grant it, run `{update} --perm RW`"
     if new.topic.startswith(RETRY_PREFIX):
         return  # a group reads every queue of its retry topic, and retries have no order
+    if old is not None and backlog and old.has_priorities != new.has_priorities:
+        effect = (
+            "now has priorities, and each unread message has the priority of its queue"
+            if new.has_priorities
+            else "no longer has priorities, so its unread urgent messages no longer go first"
+        )
+        yield f"{new.topic} {effect} ({backlog})"
     read, write = new.read_queue_nums, new.write_queue_nums
     if old is not None and (old.read_queue_nums, old.write_queue_nums, old.is_writable) == (
         read,
@@ -126,7 +133,8 @@ def topic_warnings(old: TopicConfig | None, new: TopicConfig, backlog: TopicBack
             f"other queues count as lag, and wait until you run {remedy}. To keep each key's order, first let the "
             "groups consume the messages that were sent before this change"
         )
-    yield from _order_warnings(old, new, backlog)
+    if not new.has_priorities:
+        yield from _order_warnings(old, new, backlog)
 
 
 def _order_warnings(old: TopicConfig | None, new: TopicConfig, backlog: TopicBacklog) -> Iterator[str]:
@@ -158,7 +166,7 @@ def _order_warnings(old: TopicConfig | None, new: TopicConfig, backlog: TopicBac
 def overtaken_backlog(old: TopicConfig, new: TopicConfig, backlog: TopicBacklog) -> TopicBacklog:
     """Return the backlog that new messages can overtake. A key's queue is its hash modulo the number of write queues."""
     was, write = old.write_queue_nums, new.write_queue_nums
-    if was == write or min(was, write) < 1:
+    if was == write or min(was, write) < 1 or old.has_priorities:
         return TopicBacklog()
     if write % was == 0 and new.read_queue_nums <= was:
         return TopicBacklog()  # keys move only to the added queues, which nobody reads yet

@@ -52,7 +52,7 @@ ATTRIBUTE_VALUES = {
 # The maximum of each numeric attribute. The minimum, -1, means unset. Lite topics expire after at most 30 days, in minutes.
 ATTRIBUTE_LIMITS = {"reserve.time": LONG_MAX, "lite.topic.expiration": 30 * 24 * 60}
 FIXED_ATTRIBUTES = ("queue.type", "cleanup.policy")
-IMPLICIT_ATTRIBUTES = {"queue.type": "SimpleCQ", "cleanup.policy": "DELETE"}
+HONORED_ATTRIBUTES = {"queue.type": "SimpleCQ", "cleanup.policy": "DELETE", "message.type": "PRIORITY"}
 # The store's own attribute: the physical offsets at which the topic's keys moved to other queues, separated by spaces.
 # Messages do not carry their sharding key, so nothing else tells a redrive that two queues may hold the same key.
 QUEUE_CHANGES = "commitlake.queue.changes"
@@ -141,7 +141,7 @@ class TopicConfig:
         columns = ["order"] if self.order else []
         columns += ["topic_sys_flag"] if self.topic_sys_flag else []
         return columns + sorted(
-            name for name, value in self.rocketmq_attributes.items() if IMPLICIT_ATTRIBUTES.get(name) != value
+            name for name, value in self.rocketmq_attributes.items() if HONORED_ATTRIBUTES.get(name) != value
         )
 
 
@@ -387,7 +387,11 @@ def may_move_keys(snapshot: Snapshot, old: TopicConfig | None, new: TopicConfig)
     """Return whether a key's next message may go to another queue than its last. `old` is None for a created topic."""
     if belongs_to_group(new.topic) or is_system_topic(new.topic, snapshot.store.settings):
         return False
-    if old is None or old.write_queue_nums != new.write_queue_nums:
+    if old is None or old.has_priorities != new.has_priorities:
+        return True
+    if new.has_priorities:
+        return False
+    if old.write_queue_nums != new.write_queue_nums:
         return True
     return old.archive_queue_nums != new.archive_queue_nums and not snapshot.is_empty(ARCHIVE_POSITIONS)
 
@@ -445,8 +449,13 @@ def _check_topic(config: TopicConfig, settings: Settings) -> None:
             f'topic {config.topic} has filter type "{config.topic_filter_type}"; '
             f"expected one of {', '.join(FILTER_TYPES)}"
         )
-    if violation is None and config.unique_for_ms and belongs_to_group(config.topic):
-        violation = f"topic {config.topic} holds a group's retries or dead letters, so it cannot be unique"
+    if (
+        violation is None
+        and belongs_to_group(config.topic)
+        and (config.unique_for_ms or config.has_priorities)
+    ):
+        feature = "have priorities" if config.has_priorities else "be unique"
+        violation = f"topic {config.topic} holds a group's retries or dead letters, so it cannot {feature}"
     if violation is not None:
         raise BadInput(as_sentence(violation), code="INVALID_TOPIC")
 

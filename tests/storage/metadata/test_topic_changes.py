@@ -23,6 +23,8 @@ KINDS = {
     "write_only": "groups read only the first",
     "order": "before its older ones",
     "permission": "permission R",
+    "ranked": "has the priority of its queue",
+    "unranked": "no longer go first",
 }
 
 
@@ -32,6 +34,10 @@ def kinds(text):
 
 def config(read, write, perm=6):
     return TopicConfig("T", read, write, perm)
+
+
+def levels(count):
+    return TopicConfig("T", count, count, attributes={"message.type": "PRIORITY"})
 
 
 @pytest.mark.parametrize(
@@ -60,6 +66,11 @@ def config(read, write, perm=6):
         (config(2, 2), config(2, 2, perm=4), [0], set()),
         (config(2, 4, perm=4), config(2, 4), [], {"write_only"}),
         (config(2, 4), replace(config(2, 4), order=True), [3], set()),
+        (config(4, 4), levels(4), [], set()),
+        (config(2, 2), levels(4), [1], {"ranked"}),
+        (levels(4), config(8, 8), [1], {"unranked"}),
+        (levels(2), levels(3), [0, 1], set()),
+        (levels(4), levels(2), [3], {"hidden"}),
         (None, config(2, 2), [], set()),
         (None, config(2, 4), [], {"write_only"}),
         (None, config(2, 2).with_queue_changes([100]), [3], {"hidden", "order"}),
@@ -100,6 +111,17 @@ def test_change_that_strands_or_reorders_needs_force(behind, change):
     assert refused.result["error_code"] == "TOPIC_HAS_UNREAD_MESSAGES"
     assert read_topics(behind.store.snapshot()) == before
     assert behind.job("topics", START_MS, *change, "--force").result["topics"] == 1
+
+
+@pytest.mark.slow
+def test_priorities_that_stop_an_orderly_group_are_refused(behind):
+    update = ("topics", START_MS, "update", "T", "--priorities")
+    assert behind.job(*update, 4, exit_status=2).result["error_code"] == "INVALID_TOPIC"
+    behind.job("topics", START_MS, "update-group", "g", "--no-orderly")
+    assert kinds(behind.job(*update, 4).stderr) == {"ranked"}
+    assert behind.job(*update, 3, exit_status=2).result["error_code"] == "TOPIC_HAS_UNREAD_MESSAGES"
+    assert behind.job(*update, 6).stderr == ""
+    assert read_topics(behind.store.snapshot())["T"].with_queue_changes(()) == levels(6)
 
 
 @pytest.mark.slow
