@@ -33,7 +33,8 @@ from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, SUBSCRIPTIONS
 
 _PLACES_LISTED = 5
 _REMEDIES = {
-    "unread": "Run each group until it has passed the unread ones; its listener does not get them.",
+    "unread": "Run each group until it has passed the unread ones; its listener does not get them. With fair_by, "
+    "a group must also finish the earlier messages of all other keys.",
     "without a group": "Subscribe the group that will read them from the broker, and run it until it has passed them.",
     "parked": "A broker resumes a delay level, or its transactions, at the first pending message, so it repeats the "
     "parked ones until the messages up to them are delivered, ended or cancelled for all groups. A unique topic's "

@@ -8,6 +8,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.lake.targets.registry import all_registrations, own_registrations
 from commitlake.pipelines.maintenance.erase.predicate import Predicate
+from commitlake.pipelines.reading.query.fronts import offsets_with_fronts
 from commitlake.pipelines.storage.log.append_ids import INBOX_PREFIX, TRACE_PREFIX
 from commitlake.pipelines.storage.log.ingestions import BATCH
 from commitlake.pipelines.storage.rocketmq.imported import IMPORT_PREFIX, is_imported
@@ -15,7 +16,13 @@ from commitlake.pipelines.storage.rocketmq.upstream import is_archived
 from commitlake.pipelines.storage.store.epochs import read_epochs
 from commitlake.pipelines.storage.store.row_filter import starts_with
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, INGESTIONS, PUBLISH_POSITIONS, REMAINDERS
+from commitlake.schemas import (
+    COMMITLOG,
+    INGESTIONS,
+    KEY_POSITIONS,
+    PUBLISH_POSITIONS,
+    REMAINDERS,
+)
 
 MAX_NAMED = 10
 _INPUT_ROWS = r":\d+-\d+$"
@@ -28,7 +35,7 @@ def out_of_reach(snapshot: Snapshot, records: DataFrame) -> Iterator[str]:
     """Describe the inputs that the records came from, the groups that read them, and the copies that no store tracks."""
     journal = snapshot.read(INGESTIONS)
     inputs = journal.where(F.col("kind").isin("file", "delta")).join(_batches(records), "batch_id")
-    offsets = snapshot.read(CONSUMER_OFFSETS).join(records, ["topic", "queue_id"])
+    offsets = offsets_with_fronts(snapshot).join(records, ["topic", "queue_id"])
     if named := _names(inputs.select(F.substring_index("name", "#", 1))):
         yield f"the inputs of the puts that stored them: {named}"
     if named := _names(_with_unnamed_inputs(journal, records)):
@@ -39,8 +46,10 @@ def out_of_reach(snapshot: Snapshot, records: DataFrame) -> Iterator[str]:
         yield "the cluster that they were archived from"
     if not snapshot.is_empty(PUBLISH_POSITIONS):
         yield "the clusters that `publish` sent them to"
-    if named := _names(offsets.where(F.col("queue_offset") < F.col("next_offset")).select("group")):
+    if named := _names(offsets.where(F.col("queue_offset") < F.col("front")).select("group")):
         yield f"whatever these consumer groups did with them: {named}"
+    if not snapshot.is_empty(KEY_POSITIONS):
+        yield "hashes of `fair_by` values in key_positions, until their keys have caught up and its history has expired"
     if len(read_epochs(snapshot)) > 1:
         yield "replicas from before a failover that are not in the table former_replicas"
     yield "backups and broker exports until their next run, row exports, reports and the sinks of streams"

@@ -63,6 +63,7 @@ from commitlake.schemas import (
     ERASURES,
     FINISHED_AHEAD,
     IN_FLIGHT,
+    KEY_POSITIONS,
     MESSAGE_INDEX,
     OFFSET_HISTORY,
     PROGRESS,
@@ -78,9 +79,10 @@ from commitlake.schemas import (
 
 # Tables that refer to commit log rows. Pinning them before the log ensures that the backup has those rows. The
 # offsets precede `skips` and `offset_history`, without whose rows a message that a group passed would count as consumed.
+# `key_positions` precedes the offsets, because an old offset without its rows would repeat all messages up to the front.
 REFER_TO_LOG = (
-    ERASURES, REMAINDERS, PROGRESS, *DERIVED, CONSUMER_OFFSETS, IN_FLIGHT, FINISHED_AHEAD, SKIPS, OFFSET_HISTORY,
-    QUEUE_BOUNDS,
+    ERASURES, REMAINDERS, PROGRESS, *DERIVED, KEY_POSITIONS, CONSUMER_OFFSETS, IN_FLIGHT, FINISHED_AHEAD, SKIPS,
+    OFFSET_HISTORY, QUEUE_BOUNDS,
 )  # fmt: skip
 # Copying is I/O-bound, so this does not depend on the number of cores.
 COPY_THREADS = 8

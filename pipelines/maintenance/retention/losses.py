@@ -7,6 +7,7 @@ from pyspark.sql import Column, DataFrame, Row
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.reading.query.fronts import finished_rows
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
 from commitlake.pipelines.storage.encodings.retry_positions import SURVEYED_QUEUES_SQL
 from commitlake.pipelines.storage.rocketmq.imported import in_deleted_queue
@@ -15,7 +16,7 @@ from commitlake.pipelines.storage.rocketmq.names import (
     RESERVED_GROUP_PREFIX,
     RETRY_PREFIX,
 )
-from commitlake.pipelines.storage.rocketmq.queue_slots import next_in_queue
+from commitlake.pipelines.storage.rocketmq.queue_slots import next_in_queue, slots_taken
 from commitlake.pipelines.storage.rocketmq.redaction import is_erased, is_expired_early
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import ViewReader
@@ -62,9 +63,12 @@ def losses_where(snapshot: Snapshot, expires: Column) -> GroupLosses:
         parts.append(_dead_letters(reader, expires))
     if not parts:
         return {}
-    totals = (
-        reduce(DataFrame.unionByName, parts).where("messages > 0").groupBy("group", "kind").sum("messages")
-    )
+    counts = reduce(DataFrame.unionByName, parts).where("messages > 0")
+    if (
+        finished := finished_rows(snapshot, _in_queues(snapshot, reader, expires).where(~is_erased()))
+    ) is not None:
+        counts = counts.union(finished.select("group", _unread_kind(), -slots_taken()))
+    totals = counts.groupBy("group", "kind").agg(F.sum("messages").alias("total")).where("total > 0")
     losses: dict[str, dict[str, int]] = {}
     for group, kind, messages in sorted(totals.collect()):  # at most three rows per group
         losses.setdefault(group, dict.fromkeys(NOUNS, 0))[kind] = messages
@@ -73,6 +77,8 @@ def losses_where(snapshot: Snapshot, expires: Column) -> GroupLosses:
 
 def unread_by_segment(snapshot: Snapshot, reader: ViewReader, expires: Column) -> DataFrame | None:
     """Count the unread messages and retries among the log rows that match `expires`, as `losses_where` does.
+
+    A group with `fair_by` is counted from its ordinary offset, which is a safe bound for the wait of retention.
 
     Returns rows of `group`, `topic`, `segment`, `kind` and `messages`, or None if there can be none.
     """
@@ -98,12 +104,21 @@ def _unread_parts(
     return [_unread(snapshot, reader, expires)] if has_groups else []
 
 
+def _in_queues(snapshot: Snapshot, reader: ViewReader, expires: Column) -> DataFrame:
+    return reader.frame(COMMITLOG.name).where(
+        expires & has_queue_entry() & ~in_deleted_queue(snapshot) & ~is_expired_early()
+    )
+
+
+def _unread_kind() -> Column:
+    return F.when(F.col("topic").startswith(RETRY_PREFIX), "retries").otherwise("unread").alias("kind")
+
+
 def _unread(snapshot: Snapshot, reader: ViewReader, expires: Column) -> DataFrame:
     """Count each queue's expiring messages per segment, from a group's offset on, or from `surveyed_to` in a retry queue."""
     erased = F.collect_list(F.when(is_erased(), F.col("queue_offset"))).alias("erased")
     queues = (
-        reader.frame(COMMITLOG.name)
-        .where(expires & has_queue_entry() & ~in_deleted_queue(snapshot) & ~is_expired_early())
+        _in_queues(snapshot, reader, expires)
         .groupBy("segment", "topic", "queue_id")
         .agg(F.min("queue_offset").alias("start"), F.max(next_in_queue()).alias("end"), erased)
     )
@@ -125,7 +140,7 @@ def _unread(snapshot: Snapshot, reader: ViewReader, expires: Column) -> DataFram
             "group",
             "topic",
             "segment",
-            F.when(F.col("topic").startswith(RETRY_PREFIX), "retries").otherwise("unread").alias("kind"),
+            _unread_kind(),
             (F.col("end") - first - F.size(F.filter("erased", lambda offset: offset >= first))).alias(
                 "messages"
             ),

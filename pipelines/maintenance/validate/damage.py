@@ -59,6 +59,7 @@ from commitlake.schemas import (
     CONSUMER_OFFSETS,
     CUT_ROWS,
     DERIVED,
+    KEY_POSITIONS,
     PROGRESS,
     QUEUE_BOUNDS,
     REJECTED_MESSAGES,
@@ -131,7 +132,9 @@ def repair_files(
         recreate_tables(store, [table for table in TABLES if table != QUEUE_BOUNDS])
     else:
         if bounds is not None:
-            repair_bounds(context, bounds, all(each.table != CONSUMER_OFFSETS for each in damaged))
+            repair_bounds(
+                context, bounds, all(each.table not in (CONSUMER_OFFSETS, KEY_POSITIONS) for each in damaged)
+            )
         make_tables(store)
     if any(each.table == PROGRESS and each.data for each in damaged):
         context.commit(lambda snapshot: Plan((snapshot.replace(PROGRESS, []),)))

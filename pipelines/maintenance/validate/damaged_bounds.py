@@ -8,13 +8,14 @@ from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.maintenance.recovery.damaged import DamagedTable, last_intact_version
 from commitlake.pipelines.maintenance.recovery.discard import LostFiles
 from commitlake.pipelines.maintenance.validate.caches import plan_bounds
+from commitlake.pipelines.reading.query.fronts import offsets_with_fronts
 from commitlake.pipelines.storage.provisioning.create import recreate_tables
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.epochs import LOG_BEGINS
 from commitlake.pipelines.storage.store.holes import holes_of_log, lost_ends
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, QUEUE_BOUNDS
+from commitlake.schemas import COMMITLOG, QUEUE_BOUNDS
 from commitlake.schemas.queue_bounds import LOG_BOUNDS_QUEUE, LOG_TOPIC
 
 
@@ -24,7 +25,7 @@ def repair_bounds(context: JobContext, damaged: DamagedTable, offsets_are_whole:
     An earlier version suffices, because readers add the appends made since.
 
     Args:
-        offsets_are_whole: Whether `consumer_offsets` is readable.
+        offsets_are_whole: Whether `consumer_offsets` and `key_positions` are readable.
     """
     store = context.store
     before = last_intact_version(store, damaged)
@@ -66,8 +67,8 @@ def _bounds_from_consumer_offsets(snapshot: Snapshot, log: DataFrame) -> DataFra
     Args:
         log: The readable rows of the commit log.
     """
-    read = snapshot.read(CONSUMER_OFFSETS).where(F.col("next_offset") > 0)
-    read_to = read.groupBy("topic", "queue_id").agg(F.max("next_offset").alias("end"))
+    read = offsets_with_fronts(snapshot).where(F.col("front") > 0)
+    read_to = read.groupBy("topic", "queue_id").agg(F.max("front").alias("end"))
     of_log = log.select("topic", "queue_id").distinct()
     return read_to.join(of_log, ["topic", "queue_id"], "left_anti").select(
         "topic",

@@ -14,6 +14,7 @@ from commitlake.pipelines.maintenance.validate.invariant import (
     check,
     violation,
 )
+from commitlake.pipelines.reading.query.fronts import offsets_with_fronts
 from commitlake.pipelines.storage.rocketmq.imported import in_deleted_queue
 from commitlake.pipelines.storage.rocketmq.settings import Settings, setting_violation
 from commitlake.pipelines.storage.store.log_offsets import bounds_of, read_unverified_log_offsets
@@ -28,6 +29,7 @@ from commitlake.schemas import (
     FINISHED_AHEAD,
     FLOORS,
     IN_FLIGHT,
+    KEY_POSITIONS,
     OFFSET_HISTORY,
     PROGRESS,
     QUEUE_BOUNDS,
@@ -46,12 +48,12 @@ KEYS = Invariant("keys", "keys are unique in each metadata table", "critical")
 
 KEYED = (
     STORE_SETTINGS, TOPICS, SUBSCRIPTION_GROUPS, SUBSCRIPTIONS, CONSUMER_OFFSETS, IN_FLIGHT, PROGRESS, QUEUE_BOUNDS,
-    CUTS, FLOORS, FILTER_CLASSES, REPLICAS, EPOCHS, BODY_SCHEMAS, OFFSET_HISTORY, FINISHED_AHEAD,
+    CUTS, FLOORS, FILTER_CLASSES, REPLICAS, EPOCHS, BODY_SCHEMAS, OFFSET_HISTORY, FINISHED_AHEAD, KEY_POSITIONS,
 )  # fmt: skip
 
 
 def group_offsets(snapshot: Snapshot) -> InvariantCheck | PassedCheck:
-    """Check that each committed consumer offset is between its queue's start and end offsets."""
+    """Check that each committed consumer offset and front is between its queue's start and end offsets."""
     if snapshot.is_empty(CONSUMER_OFFSETS):
         return PassedCheck("offsets", (READ, GONE))
     queue = F.format_string(
@@ -61,18 +63,18 @@ def group_offsets(snapshot: Snapshot) -> InvariantCheck | PassedCheck:
         "topic",
         "queue_id",
     )
-    next_offset = F.col("next_offset")
+    next_offset, front = F.col("next_offset"), F.col("front")
     return check(
         "offsets",
-        snapshot.read(CONSUMER_OFFSETS).join(current_bounds(snapshot), ["topic", "queue_id"], "left"),
+        offsets_with_fronts(snapshot).join(current_bounds(snapshot), ["topic", "queue_id"], "left"),
         F.col("queue_id"),
         {
             READ: violation(
-                (next_offset >= 0) & (next_offset <= F.coalesce("end", F.lit(0))),
+                (next_offset >= 0) & (front <= F.coalesce("end", F.lit(0))),
                 F.format_string(
                     "%s is at offset %d; the queue ends at %d",
                     queue,
-                    next_offset,
+                    F.when(next_offset < 0, next_offset).otherwise(front),
                     F.coalesce("end", F.lit(0)),
                 ),
             ),

@@ -16,6 +16,7 @@ from commitlake.schemas import (
     CONSUMER_OFFSETS,
     DERIVED,
     IN_FLIGHT,
+    KEY_POSITIONS,
     PROGRESS,
     QUEUE_BOUNDS,
     STORE_SETTINGS,
@@ -23,7 +24,7 @@ from commitlake.schemas import (
 )
 
 # Pinned in this order, so that no table is ahead of the tables that it derives from.
-PIN_ORDER = (CONSUMER_OFFSETS, IN_FLIGHT, PROGRESS, *DERIVED, QUEUE_BOUNDS, COMMITLOG)
+PIN_ORDER = (KEY_POSITIONS, CONSUMER_OFFSETS, IN_FLIGHT, PROGRESS, *DERIVED, QUEUE_BOUNDS, COMMITLOG)
 
 DERIVED_INVARIANTS = frozenset(
     invariant for derived in DERIVED_TABLES for invariant in (derived.missing, derived.surplus)

@@ -1,16 +1,18 @@
 """Copy the rest of a fenced master to the slave that is being promoted, and report what stays behind."""
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from pyspark.sql import Row
 
 from commitlake.pipelines.errors import describe_failure, with_period
 from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.reading.query.fronts import count_finished
 from commitlake.pipelines.replication.replicate.acks import replica_id_of
 from commitlake.pipelines.replication.replicate.follow import acknowledge, copy_master
 from commitlake.pipelines.replication.replicate.join import expect_joins
 from commitlake.pipelines.replication.replicate.master import Master
+from commitlake.pipelines.storage.encodings.key_positions import ReadQueue
 from commitlake.pipelines.storage.encodings.retry_positions import is_position_row, retry_positions
 from commitlake.pipelines.storage.rocketmq.names import RESERVED_GROUP_PREFIX, retry_topic
 from commitlake.pipelines.storage.store.context import JobContext
@@ -87,8 +89,12 @@ def _warn_of_unreplicated(context: JobContext, old: StoreTables) -> None:
             "archived ones, which `archive` and `sync` fetch again"
         )
     try:
-        offsets = [store.snapshot().rows(CONSUMER_OFFSETS) for store in (context.store, old)]
-        repeated = unreplicated_consumption(*offsets)
+        own, theirs = context.store.snapshot(), old.snapshot()
+        finished = Counter(count_finished(theirs))
+        finished.subtract(count_finished(own))
+        repeated = unreplicated_consumption(
+            own.rows(CONSUMER_OFFSETS), theirs.rows(CONSUMER_OFFSETS), finished
+        )
     except Exception as failure:  # damage in the old master must not stop a failover
         if context.is_interruption(failure):
             raise
@@ -103,16 +109,26 @@ def _warn_of_unreplicated(context: JobContext, old: StoreTables) -> None:
         )
 
 
-def unreplicated_consumption(new: Sequence[Row], old: Sequence[Row]) -> list[tuple[str, int]]:
-    """Count, per group, how far the old master's rows of `consumer_offsets` are ahead of the new master's."""
+def unreplicated_consumption(
+    new: Sequence[Row], old: Sequence[Row], finished: Mapping[tuple[str, ReadQueue], int]
+) -> list[tuple[str, int]]:
+    """Count, per group, how far the old master's rows of `consumer_offsets` are ahead of the new master's.
+
+    Args:
+        finished: The old master's `count_finished` minus the new master's.
+    """
+    with_other_keys = {(group, queue.queue) for (group, queue), count in finished.items() if count}
     replicated = {(row.group, row.topic, row.queue_id, row.client_id): row.next_offset for row in new}
     old_retries, new_retries, ahead = retry_positions(old), retry_positions(new), Counter[str]()
     for row in old:
         if is_position_row(row) or row.group.startswith(RESERVED_GROUP_PREFIX):
             continue
-        queue, furthest = (row.topic, row.queue_id), row.next_offset
+        queue = row.topic, row.queue_id
+        furthest = row.next_offset + finished.get((row.group, ReadQueue(*queue, row.client_id)), 0)
         is_shared_retry_queue = row.topic == retry_topic(row.group) and not row.client_id
-        if is_shared_retry_queue and old_retries[queue] != new_retries.get(queue):
+        if is_shared_retry_queue and (
+            old_retries[queue] != new_retries.get(queue) or (row.group, queue) in with_other_keys
+        ):
             furthest = old_retries[queue].surveyed_to  # an upper bound, because some topics may be behind
         ahead[row.group] += max(furthest - replicated.get((row.group, *queue, row.client_id), 0), 0)
     return sorted((group, messages) for group, messages in ahead.items() if messages)

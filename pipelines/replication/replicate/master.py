@@ -15,7 +15,7 @@ from commitlake.pipelines.storage.store.log_offsets import LogOffsets, Queue, bo
 from commitlake.pipelines.storage.store.role import is_slave, master_of, settings_now
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
-from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, FINISHED_AHEAD, OFFSET_HISTORY
+from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, FINISHED_AHEAD, KEY_POSITIONS, OFFSET_HISTORY
 from commitlake.schemas.queue_bounds import LOG_TOPIC
 
 
@@ -54,8 +54,8 @@ class Master:
     def pinned(cls, store: StoreTables, snapshot: Snapshot) -> Master:
         """Like `read`, but also accept a master that a promotion has just demoted."""
         # Pinned before the log, so that no consumer offset points beyond the copied records, and no failed call counts as
-        # finished without its retry.
-        for table in (CONSUMER_OFFSETS, FINISHED_AHEAD, OFFSET_HISTORY):
+        # finished without its retry. An old offset without its `key_positions` would repeat all messages up to the front.
+        for table in (KEY_POSITIONS, CONSUMER_OFFSETS, FINISHED_AHEAD, OFFSET_HISTORY):
             snapshot.version(table)
         try:
             return cls(store, snapshot, read_log_offsets(snapshot), read_epochs(snapshot))

@@ -3,8 +3,9 @@
 Topics, groups, subscriptions, filter classes, body schemas and import watermarks (`floors`) are replaced by the master's,
 including deletions. Consumer offsets are overwritten but never deleted, as in RocketMQ, so a group that reads from both
 stores is reset to its position on the master. The exceptions are the offsets of an unsubscribed topic, and the positions per
-topic in a retry queue. `offset_history` follows the offsets. `in_flight` and `finished_ahead` are replaced too, so that
-holds and orderly attempts survive a failover. Delivery progress is part of the log. For settings, see master_settings.py.
+topic in a retry queue. `offset_history` and `key_positions` follow the offsets. `in_flight` and `finished_ahead` are
+replaced too, so that holds and orderly attempts survive a failover. Delivery progress is part of the log. For settings, see
+master_settings.py.
 """
 
 from collections.abc import Mapping, Sequence
@@ -14,6 +15,7 @@ from typing import Any
 
 from pyspark.sql import Row
 
+from commitlake.pipelines.maintenance.recovery.rewind import rewound_key_positions
 from commitlake.pipelines.maintenance.retention.consumption import cursor_of, retained_history
 from commitlake.pipelines.messaging.consume.offsets.committed import keyed_write
 from commitlake.pipelines.replication.replicate.master import Master
@@ -31,6 +33,7 @@ from commitlake.schemas import (
     FINISHED_AHEAD,
     FLOORS,
     IN_FLIGHT,
+    KEY_POSITIONS,
     OFFSET_HISTORY,
     SUBSCRIPTION_GROUPS,
     SUBSCRIPTIONS,
@@ -133,9 +136,7 @@ def plan_offset_history(snapshot: Snapshot, master: Master) -> Plan:
     own, masters = snapshot.rows(OFFSET_HISTORY), master.snapshot.rows(OFFSET_HISTORY)
     if not (own or masters):
         return Plan()
-    local = {*map(cursor_of, snapshot.rows(CONSUMER_OFFSETS))}
-    local -= {*map(cursor_of, master.snapshot.rows(CONSUMER_OFFSETS))}
-    key = attrgetter(*OFFSET_HISTORY.key)
+    local, key = _local_cursors(snapshot, master), attrgetter(*OFFSET_HISTORY.key)
     copied = sorted((row for row in masters if cursor_of(row) not in local), key=key)
     last = {cursor_of(row): row.sequence for row in copied}
     kept = [row for row in own if cursor_of(row) in local or row.sequence < last.get(cursor_of(row), 0)]
@@ -146,27 +147,47 @@ def plan_offset_history(snapshot: Snapshot, master: Master) -> Plan:
     return Plan((snapshot.replace(OFFSET_HISTORY, rows),), follows_master=master.uri)
 
 
-def _replicated_rows(snapshot: Snapshot, master: Master, table: Table) -> set[Row]:
-    """Return the master's rows of `in_flight` or `finished_ahead` for the messages that the slave has."""
+def _local_cursors(snapshot: Snapshot, master: Master) -> set[tuple[Any, ...]]:
+    """Return the keys of the offsets that exist only on the slave."""
+    own, masters = ({*map(cursor_of, each.rows(CONSUMER_OFFSETS))} for each in (snapshot, master.snapshot))
+    return own - masters
+
+
+def _replicated_rows(snapshot: Snapshot, master: Master, table: Table) -> set[tuple[Any, ...]]:
+    """Return the master's rows of a group's table for the messages that the slave has. Each row starts with its group."""
     ends = read_unverified_log_offsets(snapshot)
     rows = master.snapshot.rows(table)
-    return {row for row in rows if row.queue_offset < ends.next_of(row.topic, row.queue_id)}
+    if table is not KEY_POSITIONS:
+        return {row for row in rows if row.queue_offset < ends.next_of(row.topic, row.queue_id)}
+    own = snapshot.rows(table)
+    local = _local_cursors(snapshot, master) if own else set()
+    copied = [row for row in rows if cursor_of(row) not in local]
+    queue_ends = {(row.topic, row.queue_id): ends.next_of(row.topic, row.queue_id) for row in copied}
+    kept = (row for row in own if cursor_of(row) in local)
+    return {*rewound_key_positions(copied, queue_ends, ends.next_offset), *kept}
 
 
 def _plan_rows(snapshot: Snapshot, master: Master, table: Table, group: str) -> Plan:
-    rows = [tuple(row) for row in _replicated_rows(snapshot, master, table) if row.group == group]
+    rows = [tuple(row) for row in _replicated_rows(snapshot, master, table) if row[0] == group]
     write = keyed_write(snapshot, table, rows, group, None, is_first=False)
     return Plan((write,), follows_master=master.uri)
 
 
+def _row_planners(snapshot: Snapshot, master: Master, table: Table) -> list[Any]:
+    changed = _replicated_rows(snapshot, master, table).symmetric_difference(snapshot.rows(table))
+    groups = sorted({row[0] for row in changed})
+    return [partial(_plan_rows, master=master, table=table, group=group) for group in groups]
+
+
 def offset_planners(snapshot: Snapshot, master: Master) -> list[Any]:
-    """Return a planner for each group's `in_flight`, `finished_ahead` and offsets that differ from the master's."""
-    planners = []
-    for table in (IN_FLIGHT, FINISHED_AHEAD):
-        changed = _replicated_rows(snapshot, master, table).symmetric_difference(snapshot.rows(table))
-        groups = sorted({row.group for row in changed})
-        planners += [partial(_plan_rows, master=master, table=table, group=group) for group in groups]
-    return planners + [
-        partial(plan_offsets, master=master, group=group, masters=offsets)
-        for group, offsets in groups_behind(snapshot, master).items()
+    """Return a planner for each group and each table of its progress that differs from the master's."""
+    return [
+        *_row_planners(snapshot, master, IN_FLIGHT),
+        *_row_planners(snapshot, master, FINISHED_AHEAD),
+        *(
+            partial(plan_offsets, master=master, group=group, masters=offsets)
+            for group, offsets in groups_behind(snapshot, master).items()
+        ),
+        # Last, because a queue that loses its rows resumes at its offset.
+        *_row_planners(snapshot, master, KEY_POSITIONS),
     ]

@@ -10,8 +10,9 @@ from dataclasses import replace
 from commitlake.pipelines.storage.metadata.groups import QueueOfGroup
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.role import is_mirror
+from commitlake.pipelines.storage.store.row_filter import one_of
 from commitlake.pipelines.storage.store.snapshot import ALL_GROUPS, Snapshot
-from commitlake.schemas import CONSUMER_OFFSETS
+from commitlake.schemas import CONSUMER_OFFSETS, FINISHED_AHEAD, KEY_POSITIONS
 
 # Maps (group, topic, queue_id, client_id) to (next_offset, generation, committed_timestamp).
 OffsetRows = dict[tuple[str, str, int, str], tuple[int, int, int]]
@@ -38,7 +39,14 @@ def plan_restart_offsets(
         for key, values in before.items()
         if key[1] not in gone
     }
-    return _plan_update(snapshot, before, after)
+    # The generations stay, so these rows would mark the new messages as finished.
+    is_restarted = one_of("topic", {*recreated, *gone})
+    deletions = (
+        snapshot.replace(table, [], is_restarted, key=ALL_GROUPS)
+        for table in (FINISHED_AHEAD, KEY_POSITIONS)
+        if snapshot.may_have(table, is_restarted)
+    )
+    return Plan((*deletions, *_plan_update(snapshot, before, after).writes))
 
 
 def plan_partition_offsets(snapshot: Snapshot) -> Plan:

@@ -37,6 +37,7 @@ from commitlake.schemas import (
     CONSUMER_OFFSETS,
     DERIVED,
     FAILURES,
+    KEY_POSITIONS,
     PROGRESS,
     QUEUE_BOUNDS,
     RUN_RECORDS,
@@ -46,7 +47,16 @@ from commitlake.schemas import (
 log = logging.getLogger(__name__)
 
 # A service commits to these in every cycle. Compare-and-swap orders those commits, never a later read of another table.
-_STEADY_TABLES = (COMMITLOG, CONSUMER_OFFSETS, FAILURES, PROGRESS, QUEUE_BOUNDS, SKIPS, *DERIVED)
+_STEADY_TABLES = (
+    COMMITLOG,
+    CONSUMER_OFFSETS,
+    FAILURES,
+    KEY_POSITIONS,
+    PROGRESS,
+    QUEUE_BOUNDS,
+    SKIPS,
+    *DERIVED,
+)
 
 
 @dataclass
@@ -97,7 +107,9 @@ def commit[ResultT: Mapping[str, Any]](
     finally:
         # Idle jobs check the log itself, and a running consumer's progress is no news to them.
         unsignalled = (
-            (COMMITLOG, FAILURES, SKIPS, CONSUMER_OFFSETS) if store.reuses_versions else (COMMITLOG,)
+            (COMMITLOG, FAILURES, SKIPS, CONSUMER_OFFSETS, KEY_POSITIONS)
+            if store.reuses_versions
+            else (COMMITLOG,)
         )
         if committed.counts.keys() - {table.name for table in unsignalled}:
             signal_change(store)

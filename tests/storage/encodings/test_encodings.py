@@ -122,4 +122,4 @@ def test_sql_decodes_retry_positions_like_python(spark):
     ],
 )
 def test_failover_repeats_no_retries_whose_positions_were_replicated(replicated, repeated):
-    assert unreplicated_consumption(replicated, OFFSETS) == repeated
+    assert unreplicated_consumption(replicated, OFFSETS, {}) == repeated
