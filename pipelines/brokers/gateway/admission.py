@@ -35,6 +35,13 @@ from commitlake.pipelines.messaging.inbox.store_rules import StoreRules, TopicRu
 from commitlake.pipelines.messaging.inbox.writing import content_of
 from commitlake.pipelines.messaging.produce.message_row import SYSTEM_TOPIC, cancellation_row
 from commitlake.pipelines.patterns import matches
+from commitlake.pipelines.storage.log.priority import (
+    INVALID_PRIORITY,
+    PRIORITY,
+    QUEUE_CHOSEN_BY,
+    QUEUE_FOLLOWS_PRIORITY,
+    priority_of,
+)
 from commitlake.pipelines.storage.rocketmq.flags import COMPRESSED, COMPRESSION_BITS, INNER_BATCH, ZLIB
 from commitlake.pipelines.storage.rocketmq.limits import (
     DELIVERY_HEADROOM_BYTES,
@@ -160,17 +167,17 @@ class Admission:
             fields = {name: fields[short] for short, name in _LONG_NAMES.items() if short in fields}
         self.expect_body_fits(len(request.body))
         shared = self._shared_columns(fields, born_host)
-        reply = {
-            "msgId": UNKNOWN_MESSAGE_ID,
-            "queueId": shared["queue_id"],
-            "queueOffset": -1,
-            "TRACE_ON": "false",
-        }
+        if shared["topic"] in self.rules.lowest_priorities and (
+            choice := request.fields.get(QUEUE_CHOSEN_BY)
+        ):
+            raise Refusal(ILLEGAL, QUEUE_FOLLOWS_PRIORITY % (shared["topic"], choice[:40]))
+        reply = {"msgId": UNKNOWN_MESSAGE_ID, "queueOffset": -1, "TRACE_ON": "false"}
         if request.code == SEND_BATCH or is_true(fields.get("batch")):
             return self._batch(shared, request.body, reply, now_ms)
         flag = integer(required(fields, "flag"), "flag", -INT_MAX - 1, INT_MAX)
         group, text = required(fields, "producerGroup"), fields.get("properties", "")
         message = self._message(shared, flag, request.body, text, group, now_ms)
+        reply["queueId"] = message.row["queue_id"]
         if message.due_ms is not None and message.due_ms > now_ms:
             reply["recallHandle"] = recall_handle(
                 shared["topic"], message.properties["UNIQ_KEY"], message.due_ms
@@ -203,7 +210,7 @@ class Admission:
         topic = required(fields, "topic")
         rule = self._writable_rule(topic)
         queue_id, sys_flag = (integer(required(fields, name), name) for name in ("queueId", "sysFlag"))
-        if queue_id >= rule.valid_queues:
+        if queue_id >= rule.valid_queues and topic not in self.rules.lowest_priorities:
             raise Refusal(
                 ILLEGAL, f"the queue id is {queue_id}; topic {topic} has queues 0 to {rule.valid_queues - 1}"
             )
@@ -224,16 +231,19 @@ class Admission:
         """A batch is atomic because its lines are in one file, and nothing but its topic and queue can fail later."""
         if shared["sys_flag"] & COMPRESSED or not body:
             raise Refusal(ILLEGAL, "a batch cannot be empty or compressed")
-        content, count, removed = bytearray(), 0, frozenset[str]()
+        content, count, removed, queues = bytearray(), 0, frozenset[str](), set[int]()
         for flag, own_body, text in _entries(body):
             message = self._message(shared, flag, own_body, text.decode(errors="replace"), None, now_ms)
             content += content_of([message.row])
             count += 1
             removed |= message.removed
+            queues.add(message.row["queue_id"])
             if len(content) > MAX_LINES_BYTES:
                 raise Refusal(
                     ILLEGAL, f"the batch has too many messages; its first {count} already fill an inbox file"
                 )
+        # The reply has room for only one queue, and priorities can spread a batch over several.
+        reply["queueId"] = queues.pop() if len(queues) == 1 else -1
         return Send(content, count, reply | {"msgId": ",".join([UNKNOWN_MESSAGE_ID] * count)}, None, removed)
 
     def _message(
@@ -243,6 +253,8 @@ class Admission:
         properties, removed = _producer_properties(text)
         is_half = properties.pop("TRAN_MSG", "").lower() == "true"
         row = {**shared, "flag": flag, "body": body}
+        if row["topic"] in self.rules.lowest_priorities:
+            row["queue_id"] = self._priority_queue(row["topic"], properties)
         is_delayed, due_ms = False, None
         if not _SCHEDULING.isdisjoint(properties):
             is_delayed, due_ms = self._schedule(properties, now_ms)
@@ -262,6 +274,16 @@ class Admission:
         row["properties_raw"] = join_properties(properties)
         self._expect_record_fits(row, properties["UNIQ_KEY"] if is_half else "", is_half or is_delayed)
         return _Message(row, properties, removed, is_half, due_ms)
+
+    def _priority_queue(self, topic: str, properties: Mapping[str, str]) -> int:
+        """Return the queue that a drain will choose in a topic with priorities, whichever one the client has named."""
+        if "__SHARDINGKEY" in properties:
+            raise Refusal(ILLEGAL, QUEUE_FOLLOWS_PRIORITY % (topic, "the property __SHARDINGKEY"))
+        if PRIORITY not in properties:
+            return self.rules.lowest_priorities[topic]
+        if (priority := priority_of(properties)) is None:
+            raise Refusal(ILLEGAL, INVALID_PRIORITY % repr(properties[PRIORITY][:40]))
+        return min(priority, self.rules.topics[topic].write_queues - 1)
 
     def _schedule(self, properties: Mapping[str, str], now_ms: int) -> tuple[bool, int | None]:
         """Return whether a message asks to wait, and when its timer is due. A delay level overrides a timer."""
