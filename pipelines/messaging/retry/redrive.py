@@ -20,6 +20,8 @@ from commitlake.pipelines.storage.log.backlog import FEW_COPIES, Backlog, Select
 from commitlake.pipelines.storage.log.claims import Span
 from commitlake.pipelines.storage.log.copies import copies_of, plan_copies
 from commitlake.pipelines.storage.log.park import LEVEL_LIST
+from commitlake.pipelines.storage.log.priority import PRIORITY
+from commitlake.pipelines.storage.log.priority_columns import priority_queue
 from commitlake.pipelines.storage.metadata.topics import TopicConfig
 from commitlake.pipelines.storage.rocketmq.flags import TRANSACTION_BITS
 from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX
@@ -213,14 +215,19 @@ def plan_redrive(
 def redriven_copies(rows: DataFrame, topics: Mapping[str, TopicConfig], settings: Settings) -> DataFrame:
     """Build the log rows that republish messages, with the retry count, delay and transaction state cleared.
 
-    A row goes to its `original_queue`, modulo the target's write queues. In a retry topic, RETRY_TOPIC names the original
-    topic, which the listener sees. Elsewhere it is removed unless it equals the target, so that a later send-back records
-    the new topic (docs/rocketmq/delay-retry-transaction.md 4.3-9).
+    A row goes to its `original_queue`, modulo the target's write queues, or to the queue of its priority if the target has
+    priorities. In a retry topic, RETRY_TOPIC names the original topic, which the listener sees. Elsewhere it is removed
+    unless it equals the target, so that a later send-back records the new topic
+    (docs/rocketmq/delay-retry-transaction.md 4.3-9).
     """
     properties, target = F.col("properties"), F.col("target")
     queues = F.create_map(
         *[F.lit(part) for name, config in topics.items() for part in (name, config.write_queue_nums)]
     )[target]
+    queue_id = F.pmod("original_queue", queues)
+    if priority_topics := [name for name, config in topics.items() if config.has_priorities]:
+        by_priority = priority_queue(property_value(properties, PRIORITY), queues, settings)
+        queue_id = F.when(target.isin(priority_topics), by_priority).otherwise(queue_id)
     is_retry = target.startswith(RETRY_PREFIX)
     consumed_as = F.when(is_retry, F.col("original_topic")).otherwise(target)
     replacement = F.when(is_retry, property_pair("RETRY_TOPIC", F.col("original_topic"))).otherwise("")
@@ -228,7 +235,7 @@ def redriven_copies(rows: DataFrame, topics: Mapping[str, TopicConfig], settings
         rows,
         {
             "topic": target,
-            "queue_id": F.pmod("original_queue", queues).cast("int"),
+            "queue_id": queue_id.cast("int"),
             "properties": F.when(
                 consumed_as == property_value(properties, "RETRY_TOPIC"),
                 without(properties, *REMOVED_PROPERTIES),

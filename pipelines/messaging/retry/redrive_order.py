@@ -240,6 +240,8 @@ def _doubt(
     topic = originals.topic
     if target.topic != topic and target.topic not in used:
         return None
+    if target.has_priorities or (source is not None and source.has_priorities):
+        return None  # keys have no queues there
     if originals.unknown:
         return f"For {plural(originals.unknown, 'message')} of {topic}, the original is missing from the log or ambiguous"
     if source is None:
