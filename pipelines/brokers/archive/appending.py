@@ -117,8 +117,12 @@ def plan_append(
     ]
     ranges = [each for topic in topics for each in topic.ranges]
     log_offsets = read_log_offsets(snapshot)
-    queue_counts = {topic: config.archive_queue_nums for topic, config in read_topics(snapshot).items()}
-    placement = place_chunks(topics, log_offsets, queue_counts, settings.segment_bytes, now_ms)
+    configs = read_topics(snapshot)
+    queue_counts = {topic: config.archive_queue_nums for topic, config in configs.items()}
+    priority_topics = {topic for topic, config in configs.items() if config.has_priorities}
+    placement = place_chunks(
+        topics, log_offsets, queue_counts, settings.segment_bytes, now_ms, priority_topics
+    )
     for each in ranges:
         positions[each.queue] = _after(seen[each.queue], each, placement.last_offsets.get(each.queue))
     result: ArchiveStep = {"positions": positions, "applied": ranges}

@@ -1,6 +1,6 @@
 """Merge a topic's pulled queues by upstream store time, and assign the messages' offsets in the store."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -69,8 +69,13 @@ def place_chunks(
     queue_counts: Mapping[str, int],
     segment_bytes: int,
     now_ms: int,
+    priority_topics: Container[str] = (),
 ) -> ChunkPlacement:
-    """Assign consecutive offsets to the merged messages. Upstream queue N goes to queue N modulo the topic's count."""
+    """Assign consecutive offsets to the merged messages.
+
+    Upstream queue N goes to queue N modulo the topic's count. In a topic with priorities, N is a level, so a higher one than
+    the topic has goes to its last queue.
+    """
     places, last_offsets = {}, {}
     next_offsets, log_offset, first_offset, rows = (
         dict(before.next_queue_offsets),
@@ -81,7 +86,10 @@ def place_chunks(
     for merged in (each for each in topics if len(each.order)):
         topic, order = merged.ranges[0].queue.topic, merged.order
         counts = [len(each.messages) for each in merged.ranges]
-        queue_ids = [each.queue.queue_id % queue_counts.get(topic, 1) for each in merged.ranges]
+        upstream, queues = [each.queue.queue_id for each in merged.ranges], queue_counts.get(topic, 1)
+        queue_ids = [
+            min(each, queues - 1) if topic in priority_topics else each % queues for each in upstream
+        ]
         sizes = np.concatenate([each.messages["size_bytes"] for each in merged.ranges], dtype=np.int64)[order]
         roll_rows, roll_offsets, log_offset = segment_starts(sizes, log_offset, segment_bytes)
         physical, relative = np.empty_like(sizes), np.empty_like(sizes)

@@ -15,6 +15,7 @@ import pyarrow.compute as pc
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.storage.log.priority import PRIORITY
 from commitlake.pipelines.storage.rocketmq.flags import ROLLED_BACK
 from commitlake.pipelines.storage.rocketmq.properties import (
     LONGEST,
@@ -29,7 +30,7 @@ from commitlake.schemas import COMMITLOG
 
 PADDING_TOPIC = "commitlake_padding"
 MIN_PADDING_BYTES = FIXED_BYTES + len(PADDING_TOPIC)
-SYSTEM_PROPERTIES = frozenset((*RESERVED_PROPERTIES, "UNIQ_KEY", "INNER_NUM", "INNER_BASE"))
+SYSTEM_PROPERTIES = frozenset((*RESERVED_PROPERTIES, "UNIQ_KEY", "INNER_NUM", "INNER_BASE", PRIORITY))
 
 
 @dataclass(frozen=True)

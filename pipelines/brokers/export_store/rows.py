@@ -14,6 +14,7 @@ from commitlake.pipelines.messaging.retry.redrive import REMOVED_PROPERTIES
 from commitlake.pipelines.reading.query.cancelled import with_cancelled_flags
 from commitlake.pipelines.reading.query.waiting import parking_topics
 from commitlake.pipelines.storage.log.cancelled import cancellation_count
+from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.rocketmq.flags import TRANSACTION_BITS
 from commitlake.pipelines.storage.rocketmq.names import SEND_FORBIDDEN
 from commitlake.pipelines.storage.rocketmq.properties import without
@@ -163,6 +164,9 @@ def _write_rows(
         if name != BEGUN:
             directory.delete(name)
     rows = with_cancelled_flags(snapshot, _selected_rows(snapshot, part)).where(~F.col("is_cancelled"))
+    if priority_topics := [name for name, config in read_topics(snapshot).items() if config.has_priorities]:
+        # Such a topic refuses an explicit queue. The property decides.
+        rows = rows.withColumn("queue_id", F.when(~F.col("topic").isin(priority_topics), F.col("queue_id")))
     ordered = rows.repartitionByRange("physical_offset").sortWithinPartitions("physical_offset")
     as_input(ordered, format).write.mode("append").format(FORMATS[format]).save(directory.for_spark)
     files, found = _part_files(directory), snapshot.store.spark.read.format(FORMATS[format])

@@ -26,13 +26,13 @@ from commitlake.pipelines.brokers.import_store.deletions import plan_record_dele
 from commitlake.pipelines.brokers.import_store.gaps import plan_gap
 from commitlake.pipelines.brokers.import_store.role import MIRROR_OF, expect_not_promoted, plan_mirror_of
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.formatting import listed, plural
 from commitlake.pipelines.maintenance.erase.incoming import record_imported
 from commitlake.pipelines.storage.dispatch.operation import dispatch
 from commitlake.pipelines.storage.metadata.group_offsets import plan_advance_offsets
 from commitlake.pipelines.storage.metadata.ignored import describe_ignored
 from commitlake.pipelines.storage.metadata.topic_warnings import change_warnings
-from commitlake.pipelines.storage.metadata.topics import read_topics
+from commitlake.pipelines.storage.metadata.topics import Topics, read_topics
 from commitlake.pipelines.storage.provisioning.change_settings import setting_text
 from commitlake.pipelines.storage.provisioning.create import make_store, make_table
 from commitlake.pipelines.storage.rocketmq.broker_conf import usable_settings
@@ -171,6 +171,7 @@ class BrokerImport:
         self._warn(each.warning for each in self.left_behind)
         self._warn(losses.log_warnings(broker, context.store.settings, invalid_names))
         self._warn(change_warnings(context.store.snapshot(), topics))
+        self._report_assumed_order(valid, topics)
         if self._needs_dispatch:
             dispatch(context)
         return ImportStoreResult(
@@ -308,6 +309,20 @@ class BrokerImport:
             line = describe_ignored({name: one.without_effect for name, one in (configs or {}).items()})
             if line is not None:
                 self._info(f"{file}: {line}")
+
+    def _report_assumed_order(self, config: BrokerConfig, before: Topics) -> None:
+        """Warn of new topics with priorities, unless it is known which of their levels goes first."""
+        known = {name for name, topic in before.items() if topic.has_priorities}
+        added = sorted(
+            {name for name, topic in (config.topics or {}).items() if topic.has_priorities} - known
+        )
+        is_known = self._broker_conf is not None or "priorityOrderAsc" in self._context.store.settings.given
+        if added and not is_known and not read_export_note(self.directory):
+            self._context.warn(
+                f"Without --broker-conf, consumers of {listed(added)} take the highest priority number first, as brokers "
+                "do by default. If this broker has priorityOrderAsc=false, run "
+                "`commitlake settings set priorityOrderAsc=false`."
+            )
 
     def _info(self, text: str) -> None:
         if self._is_new(text):

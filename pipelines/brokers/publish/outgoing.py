@@ -1,6 +1,7 @@
 """Prepare log rows for sending: strip the properties that would make a broker act on them again, and prevent loops."""
 
 import zlib
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 from pyspark.sql import Column, DataFrame
@@ -8,8 +9,17 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.brokers.remoting.access import Access
 from commitlake.pipelines.storage.log.park import LEVEL_LIST, TIME_OF_DAY
+from commitlake.pipelines.storage.log.priority import PRIORITY, lowest_priority
+from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.rocketmq.message_ids import message_id
-from commitlake.pipelines.storage.rocketmq.properties import NAME_END, PROPERTY_END, property_value, without
+from commitlake.pipelines.storage.rocketmq.properties import (
+    NAME_END,
+    PROPERTY_END,
+    optional_pair,
+    property_value,
+    stored_property,
+    without,
+)
 from commitlake.pipelines.storage.rocketmq.published import (
     PUBLISHED_BY,
     digest,
@@ -87,7 +97,12 @@ def _pairs(properties: bytes) -> list[tuple[bytes, bytes]]:
 
 
 def outgoing_rows(
-    log: DataFrame, target: Column, sequence: Column, marks: PublisherMarks, is_copy: Column
+    snapshot: Snapshot,
+    log: DataFrame,
+    target: Column,
+    sequence: Column,
+    marks: PublisherMarks,
+    is_copy: Column,
 ) -> DataFrame:
     """Project log rows with a `lane` onto the columns that `send_messages` takes.
 
@@ -118,7 +133,32 @@ def outgoing_rows(
         "lane",
         target.alias("target"),
         *("physical_offset", "queue_offset", "store_timestamp", "flag", "sys_flag", "body"),
-        F.concat_ws("", without(properties, *STRIPPED, PUBLISHED_BY), key, published_by)
+        F.concat_ws(
+            "",
+            without(properties, *STRIPPED, PUBLISHED_BY),
+            key,
+            *_missing_priority(snapshot, target),
+            published_by,
+        )
         .cast("binary")
         .alias("properties"),
     )
+
+
+def _missing_priority(snapshot: Snapshot, target: Column) -> Iterator[Column]:
+    """Yield the priority property for the rows that have a level without it, if any topic has priorities.
+
+    A broker would leave such a row in the queue of its lane, which may be any level. A row has the level of its queue. If it
+    only returns to a topic with priorities, as a dead letter does, it has the lowest.
+    """
+    lowest = {
+        name: lowest_priority(max(config.write_queue_nums, 1), snapshot.store.settings)
+        for name, config in read_topics(snapshot).items()
+        if config.has_priorities
+    }
+    if lowest:
+        of_target = F.try_element_at(
+            F.create_map(*[F.lit(part) for pair in lowest.items() for part in pair]), target
+        )
+        level = F.when(F.col("topic").isin(*lowest), F.col("queue_id")).otherwise(of_target)
+        yield F.when(stored_property(PRIORITY).isNull(), optional_pair(PRIORITY, level.cast("string")))

@@ -155,7 +155,9 @@ def _relay_queues(
         if skips is not None:
             unsent = unsent.join(skips, SKIP_COLUMNS, "left_anti")
         progress = publisher.send(
-            outgoing_rows(unsent, F.lit(target), sequence, marks, is_from_broker()), batch.largest_size, width
+            outgoing_rows(snapshot, unsent, F.lit(target), sequence, marks, is_from_broker()),
+            batch.largest_size,
+            width,
         )
         stops: dict[Queue, dict[int, int | None]] = {each.queue: {} for each in ranges}
         for (topic, number), sent in progress.items():

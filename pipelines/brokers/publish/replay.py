@@ -180,7 +180,7 @@ class Replay:
             rows = rows.where(~F.concat_ws(" ", "topic", "lane").isin(failed))
         marks = PublisherMarks.of(snapshot, publisher.rules.access, self.publish_id)
         progress = publisher.send(
-            outgoing_rows(rows, F.col("target"), F.col("lane"), marks, F.lit(True)), largest_bytes
+            outgoing_rows(snapshot, rows, F.col("target"), F.col("lane"), marks, F.lit(True)), largest_bytes
         )
         if sent := {queue: each.last for queue, each in progress.items() if each.last is not None}:
             publisher.context.commit(partial(self._plan_positions, sent=sent))

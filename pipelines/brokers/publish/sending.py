@@ -27,6 +27,7 @@ from commitlake.pipelines.brokers.remoting.frames import MAX_FRAME_BYTES
 from commitlake.pipelines.brokers.remoting.routes import RemoteQueue, Route
 from commitlake.pipelines.engine.spark_internals.arrow import row_limited_batches
 from commitlake.pipelines.errors import capitalized
+from commitlake.pipelines.storage.log.priority import PRIORITY
 from commitlake.pipelines.storage.rocketmq.decompression import unpacked
 from commitlake.pipelines.storage.rocketmq.flags import COMPRESSED, COMPRESSION_BITS, INNER_BATCH
 from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX
@@ -44,6 +45,7 @@ _WAIT = "WAIT\x01true\x02"
 _BATCHED_PROPERTIES_BYTES = LONGEST - 4_096
 # More than `outgoing_rows` adds to a record.
 _ADDED_BYTES = 512
+_PRIORITY = f"{PRIORITY}\x01".encode()
 _KEY = re.compile(rb"\x02KEYS\x01\s*[^\s\x02]")
 
 
@@ -138,6 +140,8 @@ def needs_single_send(message: OutgoingMessage) -> bool:
         message.sys_flag & (COMPRESSED | INNER_BATCH)
         # The proxy infers the message type from the request's own properties.
         or b"__SHARDINGKEY\x01" in message.properties
+        # A broker chooses the queue by priority only for a single send.
+        or _PRIORITY in message.properties
         # Only single sends are dispatched to light queues.
         or b"INNER_MULTI_DISPATCH\x01" in message.properties
         or not message.body

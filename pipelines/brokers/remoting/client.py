@@ -336,6 +336,7 @@ def _type_advice(topic_type: str) -> tuple[str, str]:
         )
     return (
         "ROCKETMQ_TOPIC_TYPE_MISMATCH",
-        "Published messages are NORMAL, or FIFO if they have a message group. Name a topic of that type or of the type "
-        "MIXED with --to-topic, or connect to a name server, because only the proxy checks types",
+        "Published messages are NORMAL, FIFO if they have a message group, or PRIORITY if they have a priority. Name a "
+        "topic of that type or of the type MIXED with --to-topic, or connect to a name server, because only the proxy "
+        "checks types",
     )

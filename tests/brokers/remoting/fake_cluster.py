@@ -16,6 +16,7 @@ from commitlake.pipelines.brokers.remoting.server import (
     encode_record,
     queues_entry,
 )
+from commitlake.pipelines.storage.log.priority import PRIORITY
 from commitlake.pipelines.storage.rocketmq.hashing import java_hash_of
 
 STORED_MS = 1_700_000_000_000
@@ -50,6 +51,12 @@ class Stored:
         )  # fmt: skip
         # Byte 11 is the last of the body's CRC.
         return record[:11] + bytes([record[11] ^ self.is_corrupt]) + record[12:]
+
+
+def message_type(properties):
+    if "__SHARDINGKEY" in properties:
+        return "FIFO"
+    return "PRIORITY" if PRIORITY in properties else "NORMAL"
 
 
 class FakeServer(RemotingServer):
@@ -162,7 +169,7 @@ class FakeBroker(FakeServer):
             fields["m"] == "true",
             Stored(b"", fields["i"]).property_map,
         )
-        actual = "FIFO" if "__SHARDINGKEY" in properties else "NORMAL"
+        actual = message_type(properties)
         if (expected := self.topic_types.get(topic, "MIXED")) not in ("MIXED", actual):
             remark = f"TopicMessageType validate failed, the expected type is {expected}, but actual type is {actual}"
             return 13, {}, b"", remark
@@ -184,6 +191,9 @@ class FakeBroker(FakeServer):
             size, _, _, flag, body_bytes = struct.unpack_from(">5i", body)
             messages.append((flag, body[20 : 20 + body_bytes], body[22 + body_bytes : size].decode()))
             body = body[size:]
+        queue_id, of_request = int(fields["e"]), Stored(b"", fields["i"]).property_map
+        if fields["m"] == "false" and message_type(of_request) == "PRIORITY":
+            queue_id = min(int(of_request[PRIORITY]), self.topics[fields["b"]] - 1)
         for flag, own, properties in messages:
             # Only a single send is dispatched to light queues.
             names = Stored(own, properties).property_map.get("INNER_MULTI_DISPATCH")
@@ -191,7 +201,7 @@ class FakeBroker(FakeServer):
                 self.light_queues[name].append(own.decode())
             self.add(
                 fields["b"],
-                int(fields["e"]),
+                queue_id,
                 own,
                 flag=flag,
                 properties=properties,

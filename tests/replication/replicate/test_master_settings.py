@@ -37,6 +37,10 @@ def test_slave_keeps_only_its_identity():
     ]
 
 
+def test_promoted_slave_takes_the_masters_order_of_priorities():
+    assert adopted(settings(), settings(priorityOrderAsc="false"))["priorityOrderAsc"] is False
+
+
 @pytest.mark.parametrize(
     ("own", "masters", "result"),
     [("1", "720", "720"), ("720", "1", "720"), ("72", None, None), (None, "72", None)],
