@@ -39,6 +39,10 @@ def send(
     unique_key: Annotated[
         str | None, typer.Option(help="Key by which a unique topic recognizes a repeat. Default: a new one.")
     ] = None,
+    priority: Annotated[
+        int | None,
+        typer.Option(help="Level in a topic with priorities. Higher numbers go first. Default: the lowest."),
+    ] = None,
     force_clock: ForceClock = False,
 ) -> operation.SendResult:
     """Append one message and update the queues that consumers read."""
@@ -53,6 +57,7 @@ def send(
         delay=delay,
         deliver_at=deliver_at,
         unique_key=unique_key,
+        priority=priority,
         force_clock=force_clock,
     )
 

@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
 
 from commitlake.pipelines.errors import BadInput
@@ -43,6 +43,9 @@ class ColumnSpec:
         """Return the known column names, normalized, so that a CSV file's header row can be recognized by them."""
         return frozenset([*self.by_normalized_name, *map(normalized, options.columns.values())])
 
+    def without(self, name: str) -> ColumnSpec:
+        return replace(self, names=tuple(other for other in self.names if other != name))
+
     def advice(self, unknown: str) -> str:
         """Suggest what to do about an unknown column."""
         similar = get_close_matches(unknown.lower()[:100], self.names, 1)
@@ -55,7 +58,7 @@ MESSAGE_COLUMNS = ColumnSpec(
         "topic", "body", "body_base64", "tags", "keys", "properties", "properties_raw", "unique_key", "queue_id",
         "sharding_key", "flag", "born_timestamp", "born_host", "sys_flag", "delay_level", "delay_ms", "deliver_at_ms",
         "deliver_at_time", "deliver_through", "deliver_window", "cancel_unique_key", "transaction", "producer_group",
-        "batch", "arrival",
+        "batch", "arrival", "priority",
     ),
     # The names in RocketMQ's client API.
     {
@@ -133,6 +136,12 @@ def map_columns(
         if unknown:
             raise unknown_column(unknown[0], spec)
     return mapping
+
+
+def is_priority_extra(options: InputOptions) -> bool:
+    """Return whether a column `priority` counts as an extra column in a topic without priorities. Much data has one."""
+    is_mapped = "priority" in map(normalized, options.columns)
+    return (options.ignore_extra_columns or options.row_as_body) and not is_mapped
 
 
 def unknown_column(name: str, spec: ColumnSpec) -> BadInput:

@@ -20,7 +20,7 @@ _OPEN, _CLOSE, _BACKSLASH = (f"<{secrets.token_hex(8)}>" for _ in range(3))
 # The fields that a flat object may have with an integer, a boolean or an object of strings. Its others are strings.
 TYPED_FIELDS = (
     "queue_id", "flag", "sys_flag", "delay_level", "born_timestamp", "arrival", "delay_ms", "deliver_at_ms", "batch",
-    "transaction", "properties",
+    "transaction", "properties", "priority",
 )  # fmt: skip
 _CLOSED_STRING = r'(?>"[^"\\]*(?:\\.[^"\\]*)*+")'
 _FLAT_FIELD = (

@@ -124,6 +124,8 @@ def _converted(name: str, column: Column, kind: DataType, zone: str | None) -> C
         return _number(name, column, kind, zone)
     if name == "keys":
         return key_words(column, kind)
+    if name == "priority":  # whether it must be a number depends on the row's topic
+        return valid(as_text(column, kind))
     if name == "deliver_through":
         if isinstance(kind, ArrayType):
             return valid(F.array_join(column.cast("array<string>"), ","))

@@ -18,7 +18,7 @@ from commitlake.pipelines.engine.spark_internals.files import sizes_and_times
 from commitlake.pipelines.engine.spark_internals.sessions import cloned
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.messaging.inputs.arrow_reader import ArrowReader
-from commitlake.pipelines.messaging.inputs.column_names import MESSAGE_COLUMNS
+from commitlake.pipelines.messaging.inputs.column_names import MESSAGE_COLUMNS, is_priority_extra
 from commitlake.pipelines.messaging.inputs.detection import compression_of
 from commitlake.pipelines.messaging.inputs.files import (
     InputFile,
@@ -216,9 +216,15 @@ class MessageInput:
 
 
 def open_input(
-    spark: SparkSession, listing: InputListing, options: InputOptions | None = None
+    spark: SparkSession,
+    listing: InputListing,
+    options: InputOptions | None = None,
+    has_priorities: bool = False,
 ) -> MessageInput:
     """Detect the format and columns of the listed files.
+
+    Args:
+        has_priorities: Whether a row can go to a topic with priorities.
 
     Raises:
         BadInput: If there are no files, they are unreadable, a column is unknown, or the topic or body is missing.
@@ -226,7 +232,9 @@ def open_input(
     options = options or InputOptions()
     if not listing.files:
         raise BadInput(f"There are no files at {listing.path!r}, or only empty ones.", code="INPUT_EMPTY")
-    format_, reader = open_reader(spark, listing, MESSAGE_COLUMNS, options)
+    is_unread = is_priority_extra(options) and not has_priorities
+    spec = MESSAGE_COLUMNS.without("priority") if is_unread else MESSAGE_COLUMNS
+    format_, reader = open_reader(spark, listing, spec, options)
     columns = set(reader.mapping.sources)
     # JSON has no schema, so a missing topic or body is reported per row.
     if options.topic is not None or isinstance(reader, JsonReader):

@@ -16,9 +16,11 @@ from commitlake.pipelines.messaging.inputs.message_values import with_typed_colu
 from commitlake.pipelines.messaging.inputs.messages import MessageInput
 from commitlake.pipelines.messaging.produce.divert import may_divert, with_diversion
 from commitlake.pipelines.messaging.produce.notices import with_notices
+from commitlake.pipelines.messaging.produce.priorities import with_priority_columns, with_priority_queues
 from commitlake.pipelines.messaging.produce.violations import AcceptRules, violations_of
 from commitlake.pipelines.storage.body_schemas.decoding import with_body_error
 from commitlake.pipelines.storage.body_schemas.names import BODY_ERROR
+from commitlake.pipelines.storage.log.priority import PRIORITY
 from commitlake.pipelines.storage.rocketmq.compression import SYS_FLAG_BITS, compressed
 from commitlake.pipelines.storage.rocketmq.flags import COMPRESSED, MULTI_TAGS
 from commitlake.pipelines.storage.rocketmq.limits import DISCARDED_BY
@@ -46,9 +48,10 @@ def accepted(
     Adds `stored_body`, `stored_properties` (without a generated UNIQ_KEY), `makes_key` (whether one will be generated),
     `stored_sys_flag`, `stored_born_host`, `size_bytes`, `wire_bytes`, `notices` and `reason` (null if the row is valid).
     Depending on the input's columns, it also adds `shard` and the columns of `with_diversion`. `size_bytes` assumes a
-    one-digit REAL_QID. `clock` replaces the `now_ms` of the rules.
+    one-digit REAL_QID. A row for a topic with priorities gets its `queue_id`. `clock` replaces the `now_ms` of the rules.
     """
     messages = rows if source.is_staged else rows.transform(with_typed_columns, source)
+    messages = with_priority_columns(messages, source.columns, rules.priorities)
     plain_body, stored, sizes = _stored_columns(source, rules)
     messages = split_method(messages).withColumn("plain_body", plain_body).withColumns(stored)
     if may_divert(source):
@@ -59,7 +62,8 @@ def accepted(
         messages = messages.withColumns(_after_diversion(source))
     messages, violations = messages.withColumns(sizes), _violations(source, rules)
     messages = split_method(with_first_of(messages, "reason", violations))
-    return _with_schema_violations(with_notices(messages, source), source.columns, rules)
+    messages = with_priority_queues(messages, source.columns, rules.priorities, rules.settings)
+    return _with_schema_violations(with_notices(messages, source, rules.priorities), source.columns, rules)
 
 
 def without_clock(source: MessageInput, rules: AcceptRules) -> Hashable:
@@ -256,7 +260,10 @@ def _stored_properties(source: MessageInput) -> Column:
     built = F.concat(*parts) if parts else F.lit("")
     if "properties_raw" not in source.columns:
         return built
-    return F.coalesce(F.col("properties_raw"), built)
+    raw = F.col("properties_raw")
+    if "priority" in source.columns:  # in front, because the last pair may lack its separator
+        raw = F.concat(property_pair(PRIORITY, F.col("added_priority")), raw)
+    return F.coalesce(raw, built)
 
 
 def _stored_properties_bytes(source: MessageInput) -> Column:
@@ -282,6 +289,8 @@ def _given_properties(source: MessageInput) -> dict[str, Column | None]:
         given["KEYS"] = F.col("keys")
     if "properties" in source.columns:
         given["properties"] = None
+    if "priority" in source.columns:
+        given[PRIORITY] = F.col("added_priority")
     if (key := _given_key(source)) is not None:
         given["UNIQ_KEY"] = key
     return given

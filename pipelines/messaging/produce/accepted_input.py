@@ -118,6 +118,8 @@ class AcceptedInput:
         has = {*self.source.columns, "wire_bytes" if "batch" in self.source.columns else ""}
         if "sharding_key" in self.source.columns:
             has.add("shard")
+        if self.rules.priorities.levels:
+            has.add("queue_id")
         if with_reasons:
             has.add("reason")
         if self.unique.windows:

@@ -9,6 +9,7 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from commitlake.pipelines.errors import BadInput, with_period
+from commitlake.pipelines.storage.log.priority import INVALID_PRIORITY, PRIORITY, TWO_PRIORITIES, priority_of
 from commitlake.pipelines.storage.rocketmq.hashing import java_hash_of
 from commitlake.pipelines.storage.rocketmq.limits import (
     FARTHEST_MS,
@@ -52,6 +53,7 @@ def message_row(
     deliver_at: int | str | datetime | None = None,
     unique_key: str | None = None,
     queue_id: int | None = None,
+    priority: int | None = None,
     now_ms: int,
     resolve: Callable[[int | str | datetime], int | None],
 ) -> dict[str, Any]:
@@ -69,6 +71,8 @@ def message_row(
     optional = {"topic": topic, "tags": tags, "sharding_key": sharding_key, "unique_key": unique_key}
     _expect_text(body, optional, words, properties or {})
     _expect_queue(queue_id, sharding_key)
+    if priority is not None:
+        properties = _with_priority(properties or {}, priority, queue_id, sharding_key)
     if unique_key is not None and not unique_key.strip():
         raise invalid_message("unique_key is blank")
     if violation := topic_name_violation(topic):
@@ -181,6 +185,23 @@ def _expect_queue(queue_id: object, sharding_key: str | None) -> None:
         raise BadInput("Pass either `queue_id` or `sharding_key`, not both.", code="INVALID_OPTION")
     if not 0 <= queue_id <= INT_MAX:
         raise invalid_message(f"queue_id is {queue_id}; expected 0 to {INT_MAX}")
+
+
+def _with_priority(
+    properties: Mapping[str, str], priority: object, queue_id: int | None, sharding_key: str | None
+) -> dict[str, str]:
+    if not isinstance(priority, int) or isinstance(priority, bool):
+        raise _wrong_type("priority", priority, "int")
+    if queue_id is not None or sharding_key is not None:
+        other = "--sharding-key" if queue_id is None else "`queue_id`"
+        raise BadInput(
+            f"Pass either --priority or {other}, because each chooses the queue.", code="INVALID_OPTION"
+        )
+    if not 0 <= priority <= INT_MAX:
+        raise invalid_message(INVALID_PRIORITY % priority)
+    if PRIORITY in properties and priority_of(properties) != priority:
+        raise invalid_message(TWO_PRIORITIES)
+    return {**properties, PRIORITY: str(int(priority))}
 
 
 def _property_violation(row: Mapping[str, Any]) -> str | None:

@@ -13,6 +13,7 @@ from commitlake.pipelines.engine.spark_internals.jvm import per_application_by
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.inputs.messages import MessageInput
 from commitlake.pipelines.messaging.produce.divert import cancelled_name, has_spent_request, may_divert
+from commitlake.pipelines.messaging.produce.priorities import PriorityRules, priority_property
 from commitlake.pipelines.storage.log.count import CountedSplit
 from commitlake.pipelines.storage.rocketmq.names import TIMER_TOPIC
 from commitlake.pipelines.storage.store.context import JobContext
@@ -27,6 +28,7 @@ class Notice(IntFlag):
     CANCELS = 4
     TIMED_WITH_OWN_KEY = 8
     PARKED_CANCELLATION = 16  # a row that CANCELS, and that no consumer receives
+    UNUSED_PRIORITY = 32
 
 
 _WARNINGS = {
@@ -35,26 +37,32 @@ _WARNINGS = {
     "--decompress`, or include sys_flag. If the bytes are meant as they are, add sys_flag with the value 0.",
     Notice.SPENT_REQUEST: "Found {} whose properties_raw has DELAY or TRAN_MSG with REAL_TOPIC, as after a delivery or "
     "commit, so it is not held back again. To hold such a copy back, use the delay_level or transaction column.",
+    Notice.UNUSED_PRIORITY: "Found {} with a priority whose topic has no priorities, so it is delivered like any other. "
+    "To let urgent messages go first, run `topics update NAME --priorities N`.",
 }
 
 
-def with_notices(messages: DataFrame, source: MessageInput) -> DataFrame:
+def with_notices(messages: DataFrame, source: MessageInput, priorities: PriorityRules) -> DataFrame:
     """Add the column `notices` to rows that `accepted` has otherwise completed."""
     has = source.columns.__contains__
     has_bytes = not has("sys_flag") and (
         has("body_base64") or messages.schema["body"].dataType == BinaryType()
     )
-    return messages.withColumn("notices", _notices(source, has_bytes))
+    return messages.withColumn("notices", _notices(source, has_bytes, priorities))
 
 
-@per_application_by(lambda source, has_bytes: (source.columns, may_divert(source), has_bytes))
-def _notices(source: MessageInput, has_bytes: bool) -> Column:
+@per_application_by(lambda source, *others: (source.columns, may_divert(source), repr(others)))
+def _notices(source: MessageInput, has_bytes: bool, priorities: PriorityRules) -> Column:
     has = source.columns.__contains__
     conditions: dict[Notice, Column] = {}
     if has_bytes:
         conditions[Notice.COMPRESSED_WITHOUT_FLAG] = looks_compressed(F.col("plain_body"))
     if has("properties_raw") and may_divert(source):
         conditions[Notice.SPENT_REQUEST] = has_spent_request() & F.col("parked_topic").isNull()
+    if has("properties") or has("properties_raw"):
+        conditions[Notice.UNUSED_PRIORITY] = (
+            priority_property(source.columns).isNotNull() & ~priorities.applies
+        )
     if may_divert(source):
         cancels, is_timed = cancelled_name(source).isNotNull(), F.col("parked_topic") == TIMER_TOPIC
         conditions[Notice.CANCELS] = cancels

@@ -132,6 +132,9 @@ def put_messages(
     `duplicates` if its body, tag and absolute due time are the same. It is invalid if one of them differs, or if it has
     no `unique_key`.
 
+    In a topic with priorities, the column `priority` chooses the queue, so a row with a `sharding_key`, a `queue_id` or a
+    selector is invalid. So is a row with a `priority` for another topic, unless `ignore_extra_columns` is set.
+
     Args:
         messages: A Spark DataFrame, the path of a Delta table, or one or more files, directories or globs.
         batch_id: Idempotency key. Repeating it with the same input appends nothing, and reusing it for other content is

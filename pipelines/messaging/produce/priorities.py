@@ -47,6 +47,10 @@ class PriorityRules:
         """Whether a row's topic has priorities."""
         return F.col("topic").isin(*self.levels) if self.levels else F.lit(False)
 
+    def concern(self, columns: Collection[str]) -> bool:
+        """Return whether the rows of an input with these columns need `with_priority_columns`."""
+        return bool(self.levels) or "priority" in columns
+
 
 def priority_queue(text: Column, levels: Column, settings: Settings) -> Column:
     """Return the queue for the text of the priority property. A missing or invalid one gives the least urgent queue."""
@@ -56,12 +60,12 @@ def priority_queue(text: Column, levels: Column, settings: Settings) -> Column:
 
 
 def with_priority_columns(rows: DataFrame, columns: frozenset[str], rules: PriorityRules) -> DataFrame:
-    """Add what the column `priority` and the property ask for to typed rows, unless neither can matter.
+    """Read and validate the priority of typed rows, from the column `priority` or from RocketMQ's property.
 
     Adds `priority_text`, the priority as its property has it; `added_priority`, the same if the properties lack it; and
     `priority_problem`, the row's violation.
     """
-    if not rules.levels and "priority" not in columns:
+    if not rules.concern(columns):
         return rows
     for step in _priority_steps(columns, rules):
         rows = split_method(rows).withColumns(step)

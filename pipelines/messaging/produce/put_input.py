@@ -18,6 +18,7 @@ from commitlake.pipelines.messaging.delay.cancellable import (
     count_cancelled_on_arrival,
     has_unbounded_cancellations,
 )
+from commitlake.pipelines.messaging.inputs.column_names import is_priority_extra
 from commitlake.pipelines.messaging.inputs.files import InputListing
 from commitlake.pipelines.messaging.inputs.messages import open_input
 from commitlake.pipelines.messaging.inputs.options import InputOptions
@@ -33,6 +34,7 @@ from commitlake.pipelines.messaging.produce.counted_input import (
 )
 from commitlake.pipelines.messaging.produce.key_rows import EarlierAttempt
 from commitlake.pipelines.messaging.produce.notices import Notice, rows_with, warn_of_notices
+from commitlake.pipelines.messaging.produce.priorities import PriorityRules
 from commitlake.pipelines.messaging.produce.put import (
     BatchProgress,
     InputRows,
@@ -190,12 +192,13 @@ def put_input(
     store = context.store
     forget_versions()  # the sender may have changed a topic just before it wrote the files
     snapshot = store.snapshot()
-    source = open_input(context.spark, listing, options.input)
+    topics = PutTopics(read_topics(snapshot), store.settings, read_groups(snapshot).keys())
+    priorities = _priority_rules(topics, options)
+    source = open_input(context.spark, listing, options.input, bool(priorities.levels))
     for warning in source.warnings:
         context.warn(warning)
     is_user_id = batch_id is not None and journaled is None
     batch_id = batch_id or source.digest
-    topics = PutTopics(read_topics(snapshot), store.settings, read_groups(snapshot).keys())
     rules = AcceptRules(
         store.settings,
         context.now_ms,
@@ -208,6 +211,7 @@ def put_input(
         has_begun=options.is_resolved,
         body_schemas=options.body_schemas,
         delays_from_birth=options.delays_from_birth,
+        priorities=priorities,
     )
     given = AcceptedInput(context.spark, source, rules, unique=_uniqueness(topics, options))
     with ExitStack() as cleanup:
@@ -272,6 +276,16 @@ def _uniqueness(topics: PutTopics, options: PutOptions) -> Uniqueness:
     only = None if options.input.topic_map else options.input.topic
     return Uniqueness(
         {topic: ms for topic, ms in windows.items() if only in (None, topic)}, options.are_sends
+    )
+
+
+def _priority_rules(topics: PutTopics, options: PutOptions) -> PriorityRules:
+    only = options.input.topic
+    return PriorityRules(
+        {topic: levels for topic, levels in topics.priority_levels.items() if only in (None, topic)},
+        has_selector=options.selector != "round_robin",
+        is_extra_column=is_priority_extra(options.input),
+        are_sends=options.are_sends,
     )
 
 
@@ -529,7 +543,11 @@ def _recount(context: JobContext, put: Put) -> CountedInput:
     context.info("a topic's queue count changed; counting the input again")
     snapshot = context.store.snapshot()
     topics = PutTopics(read_topics(snapshot), context.store.settings, read_groups(snapshot).keys())
-    counted = count_for(put.counted.given, topics, put.counted.rules.split_batches)
+    given, old = put.counted.given, put.counted.given.rules.priorities
+    # Only the number of levels may change, because the rows have been validated for these topics.
+    priorities = replace(old, levels={topic: topics.queue_nums.of(topic) for topic in old.levels})
+    given = replace(given, rules=replace(given.rules, priorities=priorities))
+    counted = count_for(given, topics, put.counted.rules.split_batches)
     violations = [
         *topics.input_violations(counted.topics).values(),
         *(

@@ -19,6 +19,7 @@ from commitlake.pipelines.messaging.produce.put_input import InvalidRowsError, P
 from commitlake.pipelines.messaging.produce.put_topics import PutTopics
 from commitlake.pipelines.storage.dispatch.operation import dispatch
 from commitlake.pipelines.storage.log.park import target_queue
+from commitlake.pipelines.storage.log.priority import NO_PRIORITIES
 from commitlake.pipelines.storage.metadata.groups import read_groups
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.rocketmq.message_ids import message_id
@@ -74,6 +75,7 @@ def send(
     delay: str | timedelta | None = None,
     deliver_at: int | str | datetime | None = None,
     unique_key: str | None = None,
+    priority: int | None = None,
     force_clock: bool = False,
 ) -> SendResult:
     """Put one message and dispatch it.
@@ -93,6 +95,8 @@ def send(
         deliver_at: Schedule the message for this time. A naive datetime is local time, as in PySpark; an ISO string
             without an offset is UTC.
         unique_key: The key by which a unique topic recognizes a repeat, and `cancel` finds the message. Default: a new one.
+        priority: The level in a topic with priorities, from 0. Higher numbers go first, and a number above the topic's
+            highest level counts as that level. Default: the lowest. Other topics refuse it.
         force_clock: Allow a fixed clock that is more than `clockAheadMaxSec` ahead of the log.
 
     Raises:
@@ -109,10 +113,11 @@ def send(
         delay=delay,
         deliver_at=deliver_at,
         unique_key=unique_key,
+        priority=priority,
         now_ms=context.now_ms,
         resolve=partial(resolve_time, context, "--deliver-at"),
     )
-    _expect_sendable(context, topic, body)
+    _expect_sendable(context, topic, body, priority)
     if not force_clock:
         expect_clock_near_log(context)
     types = _COLUMN_TYPES | {"body": "string" if isinstance(body, str) else "binary"}
@@ -150,8 +155,8 @@ def send(
     )
 
 
-def _expect_sendable(context: JobContext, topic: str, body: str | bytes) -> None:
-    """Reject an unwritable topic or oversized body on the driver. The put checks them too, but only with Spark jobs."""
+def _expect_sendable(context: JobContext, topic: str, body: str | bytes, priority: int | None) -> None:
+    """Reject an unsuitable topic or oversized body on the driver, without the Spark jobs of a put."""
     snapshot, settings = context.store.snapshot(), context.store.settings
     expect_accepts_puts(snapshot)
     limit_bytes, setting = min(
@@ -162,3 +167,5 @@ def _expect_sendable(context: JobContext, topic: str, body: str | bytes) -> None
     topics = PutTopics(read_topics(snapshot), settings, read_groups(snapshot).keys())
     if violation := topics.input_violations([topic]).get(topic):
         raise invalid_message(violation)
+    if priority is not None and not topics.config(topic).has_priorities:
+        raise invalid_message(NO_PRIORITIES % topic)

@@ -5,7 +5,7 @@ The rules follow RocketMQ (docs/rocketmq/store.md 1.8–1.12, 7.3, 7.4; consume-
 
 import re
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from pyspark.sql import Column
 from pyspark.sql import functions as F
@@ -20,6 +20,7 @@ from commitlake.pipelines.messaging.produce.message_row import (
     SEPARATOR_IN_VALUE,
     SYSTEM_TOPIC,
 )
+from commitlake.pipelines.messaging.produce.priorities import PriorityRules
 from commitlake.pipelines.messaging.produce.schedule_violations import (
     diversion_violations,
     time_range_violation,
@@ -106,6 +107,7 @@ class AcceptRules:
     is_whole: bool = False
     body_schemas: Mapping[str, SchemaHistory] | None = None
     delays_from_birth: bool = False
+    priorities: PriorityRules = field(default_factory=PriorityRules)
 
 
 def violations_of(source: MessageInput, rules: AcceptRules, properties_bytes: Column) -> list[Column]:
@@ -116,6 +118,9 @@ def violations_of(source: MessageInput, rules: AcceptRules, properties_bytes: Co
         violations.append(F.col("selector_problem"))
     violations.append(F.col("value_problem"))
     violations += _topic_violations(rules)
+    # A topic may have gained or lost its priorities since a put was completed.
+    if rules.priorities.concern(source.columns) and not rules.is_whole:
+        violations.append(F.col("priority_problem"))
     violations += _body_violations(source, rules)
     violations += _property_violations(source)
     if source.given_format in ("parquet", "delta"):

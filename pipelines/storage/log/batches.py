@@ -134,7 +134,7 @@ def _violation(topics: list, queues: list, reasons: list, name: str) -> str | No
             f"batch {name!r} spans {len(set(topics))} topics ({', '.join(sorted(set(topics)))}); expected one"
         )
     if len(set(queues)) > 1:
-        return f"batch {name!r} has messages for different queues; expected one queue"
+        return f"batch {name!r} has messages for different queues or priorities; expected one"
     if topics[0].startswith(RETRY_PREFIX):
         return f"batch {name!r} is for the retry topic {topics[0]}, which accepts only single messages"
     return None

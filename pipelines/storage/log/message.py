@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, fields
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
+from commitlake.pipelines.storage.log.priority import priority_of
 from commitlake.pipelines.storage.rocketmq.decompression import unpacked
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
 
@@ -51,6 +52,11 @@ class Message:
     origin_offset: int | None = None
     purpose: str | None = None
     claim: str | None = None
+
+    @property
+    def priority(self) -> int | None:
+        """The priority that the message was sent with, or None if it has none."""
+        return priority_of(self.properties)
 
 
 # The log columns that StoredMessage exposes unchanged, in the order of `message_columns`.

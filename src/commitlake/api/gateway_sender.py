@@ -24,6 +24,7 @@ from commitlake.pipelines.brokers.remoting.frames import Frame
 from commitlake.pipelines.brokers.remoting.routes import RemoteQueue, parse_route
 from commitlake.pipelines.errors import BadInput, StoreError, capitalized, with_period
 from commitlake.pipelines.messaging.produce.message_row import properties_of, sharded_queue
+from commitlake.pipelines.storage.log.priority import QUEUE_CHOSEN_BY
 from commitlake.pipelines.storage.rocketmq.limits import join_properties
 
 Row = Mapping[str, Any]
@@ -69,8 +70,11 @@ class GatewaySender:
         first = rows[0]
         if len(rows) > 1:
             rows, body = self._batch(chain(rows, remaining))
+        # A topic with priorities would override the queue, so the gateway must know that the caller relies on it.
+        choice = next(filter(None, map(_queue_choice, rows)), None)
+        chosen_by = {} if choice is None else {QUEUE_CHOSEN_BY: choice[0]}
         with self._link() as link:
-            queue = self._queue(link, rows)
+            queue = self._queue(link, first["topic"], choice)
             if "cancel_unique_key" in first:
                 topic = self._access.qualified(queue.topic)
                 handle = protocol.recall_handle(topic, first["cancel_unique_key"])
@@ -83,11 +87,18 @@ class GatewaySender:
                 link.deliver(protocol.RECALL, fields, b"", subject)
             elif len(rows) > 1:
                 fields = send_fields(self._access, queue, "", first["born_timestamp"], is_batch=True)
-                link.deliver(protocol.SEND_BATCH, fields, body, f"the batch of message {first['unique_key']}")
+                link.deliver(
+                    protocol.SEND_BATCH,
+                    fields | chosen_by,
+                    body,
+                    f"the batch of message {first['unique_key']}",
+                )
             else:
                 properties = _properties(_with_due_time(first) if has_fixed_clock else first)
                 fields = send_fields(self._access, queue, properties, first["born_timestamp"])
-                link.deliver(protocol.SEND_V2, fields, _body(first), f"message {first['unique_key']}")
+                link.deliver(
+                    protocol.SEND_V2, fields | chosen_by, _body(first), f"message {first['unique_key']}"
+                )
 
     def inbox_for_transactions(self) -> NoReturn:
         raise BadInput(
@@ -116,16 +127,14 @@ class GatewaySender:
             )
         return rows, bytes(body)
 
-    def _queue(self, link: _Link, rows: Sequence[Row]) -> RemoteQueue:
-        topic = rows[0]["topic"]
+    def _queue(self, link: _Link, topic: str, choice: tuple[str, Any] | None) -> RemoteQueue:
         queues = link.queues_of(topic)
-        chosen = next((row for row in rows if _queue_choice(row)), None)
-        if chosen is None:
+        if choice is None:
             queue_id = next(self._pool.turns.setdefault(topic, count(os.getpid()))) % queues
-        elif "queue_id" in chosen:
-            queue_id = chosen["queue_id"]
+        elif choice[0] == "queue_id":
+            queue_id = choice[1]
         else:
-            queue_id = sharded_queue(chosen["sharding_key"], queues)
+            queue_id = sharded_queue(choice[1], queues)
         return RemoteQueue(topic, protocol.BROKER_NAME, queue_id)
 
     @contextmanager

@@ -104,6 +104,7 @@ class Producer:
         deliver_at: int | str | datetime | None = None,
         unique_key: str | None = None,
         queue_id: int | None = None,
+        priority: int | None = None,
         force_clock: bool = False,
         now_ms: int | None = None,
     ) -> str:
@@ -116,6 +117,8 @@ class Producer:
             unique_key: The key by which `cancel` and `query` find the message. Default: a new one. Two sends with the same
                 key are two messages, unless the topic is unique.
             queue_id: The topic's queue, instead of a `sharding_key`. The store rejects a queue that the topic lacks.
+            priority: The level in a topic with priorities. That topic rejects a `sharding_key` or `queue_id`. Another
+                topic delivers the message like any other, and the service warns.
 
         Raises:
             BadInput: If the message is invalid. Nothing was sent.
@@ -134,6 +137,7 @@ class Producer:
                 deliver_at=deliver_at,
                 unique_key=unique_key,
                 queue_id=queue_id,
+                priority=priority,
             )
         self._sender.write([row], now_ms is not None)
         return str(row["unique_key"])
@@ -181,6 +185,7 @@ class Producer:
         sharding_key: str | None = None,
         unique_key: str | None = None,
         queue_id: int | None = None,
+        priority: int | None = None,
         now_ms: int | None = None,
     ) -> TransactionSendResult:
         """Send a message if, and only if, a local transaction commits. The service need not be running.
@@ -215,6 +220,7 @@ class Producer:
             sharding_key=sharding_key,
             unique_key=unique_key,
             queue_id=queue_id,
+            priority=priority,
         )
         state = local_transactions.run(self._sender.inbox_for_transactions(), row, local_transaction)
         return TransactionSendResult(row["unique_key"], state)
@@ -232,6 +238,7 @@ class Producer:
         sharding_key: str | None = None,
         unique_key: str | None = None,
         queue_id: int | None = None,
+        priority: int | None = None,
         now_ms: int | None = None,
     ) -> TransactionSendResult:
         """Like `send_in_transaction`, but await the local transaction in the caller's task, with its connections.
@@ -256,6 +263,7 @@ class Producer:
             sharding_key=sharding_key,
             unique_key=unique_key,
             queue_id=queue_id,
+            priority=priority,
         )
         state = await local_transactions.run_async(
             self._sender.inbox_for_transactions(), row, local_transaction

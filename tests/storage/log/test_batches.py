@@ -64,8 +64,8 @@ def test_parked_message_keeps_its_parking_queue() -> None:
     ("rows", "complaint"),
     [
         ([{}, {"topic": "U"}], r"batch 'b' spans 2 topics (T, U); expected one"),
-        ([{"queue_id": 0}, {"queue_id": 1}], "batch 'b' has messages for different queues; expected one queue"),
-        ([{"shard": 1}, {"shard": 2}], "batch 'b' has messages for different queues; expected one queue"),
+        ([{"queue_id": 0}, {"queue_id": 1}], "batch 'b' has messages for different queues or priorities; expected one"),
+        ([{"shard": 1}, {"shard": 2}], "batch 'b' has messages for different queues or priorities; expected one"),
         ([{"topic": "%RETRY%g"}, {"topic": "%RETRY%g"}],
          "batch 'b' is for the retry topic %RETRY%g, which accepts only single messages"),
     ],
