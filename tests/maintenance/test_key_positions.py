@@ -44,7 +44,10 @@ def test_finished_messages_are_no_losses(fair):
 
 def test_export_warns_of_the_messages_that_a_broker_repeats(fair, tmp_path):
     assert count_finished(fair.store.snapshot()) == {("g", ReadQueue("T", 0)): 2}
-    assert "up to 2 messages" in fair.job("export_store", START_MS, "--to", tmp_path / "broker").stderr
+    assert (
+        "up to 2 messages"
+        in fair.commitlake("export_store", "--store", fair.store.uri, "--to", tmp_path / "broker").stderr
+    )
 
 
 def test_erasure_names_a_group_that_has_read_above_its_offset(fair):

@@ -1,6 +1,7 @@
 """The export operation: write a store as a RocketMQ store directory, or selected messages as rows."""
 
 import shlex
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -10,6 +11,7 @@ from commitlake.pipelines.brokers.export_store.export import Export
 from commitlake.pipelines.brokers.export_store.rows import MessageSelection, count_cancelled, write_rows
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.reading.query.fronts import count_finished
 from commitlake.pipelines.storage.encodings.retry_positions import retry_positions
 from commitlake.pipelines.storage.log.cancelled import read_cancellations
 from commitlake.pipelines.storage.metadata.topics import read_topics
@@ -150,6 +152,15 @@ def _export_broker_directory(context: JobContext, to: str) -> ExportStoreResult:
         context.warn(
             f"{topic} has unread retries of some topics. A broker tracks one offset per queue, so it resumes at the "
             "first of them and also repeats any later retries that the group has consumed for its other topics."
+        )
+    repeated = Counter[str]()
+    for (group, queue), messages in count_finished(context.store.snapshot()).items():
+        if messages and not queue.client_id:
+            repeated[group] += messages
+    for group, messages in sorted(repeated.items()):
+        context.warn(
+            f"Group {group} has keys that are behind the others. A broker tracks one offset per queue, so it resumes at the "
+            f"slowest key and repeats up to {plural(messages, 'message')} that the group has finished."
         )
     if read_cancellations(context.store.snapshot()) is not None:
         context.warn(
