@@ -47,6 +47,7 @@ def test_create_update_and_delete_a_topic(topics, store):
     assert store.topics.where("topic = 'orders'").count() == 0
 
 
+@pytest.mark.slow
 def test_priorities_make_a_queue_per_level(topics, store):
     made = [topics("create", "mail", "--priorities", 4) for _ in range(2)]
     assert [each.result["topics"] for each in made] == [1, 0]

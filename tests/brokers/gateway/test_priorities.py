@@ -7,8 +7,9 @@ from commitlake.pipelines.messaging.inbox.directory import RULES_FILE, replace_d
 from commitlake.pipelines.messaging.inbox.store_rules import StoreRules, TopicRule
 from commitlake.pipelines.storage.log.priority import PRIORITY, QUEUE_CHOSEN_BY
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED
-from tests.brokers.gateway.serving import batch_of, send_fields
+from tests.brokers.gateway.serving import batch_of, send_fields, serving
 from tests.messaging.inbox.drains import waiting_rows
+from tests.stored import log_records
 
 
 @pytest.fixture
@@ -64,3 +65,25 @@ def test_batch_has_a_queue_per_message(client, inbox, levels, replied):
 def test_send_that_would_lose_order_or_priority_is_refused(client, inbox, fields):
     assert (client.send(**fields).code, client.send(topic="ordinary", **fields).code) == (ILLEGAL, OK)
     assert [row["topic"] for row in waiting_rows(inbox)] == ["ordinary"]
+
+
+@pytest.mark.slow
+def test_store_has_each_kind_of_send_in_the_replied_queue(clock, opened, inbox):
+    store = opened()
+    store.create_topic("T", priorities=4)
+    inbox.mkdir(exist_ok=True)
+    store.drain(inbox, now_ms=clock.now_ms)
+    with serving(inbox) as served:
+        client = served.connect()
+        replies = [
+            client.send(b"default", queue=2),
+            client.send(b"clamped", properties={PRIORITY: "9"}),
+            client.send(b"timed", properties={PRIORITY: "2", "TIMER_DELAY_SEC": "20"}),
+        ]
+        client.request(SEND_BATCH, send_fields(), batch_of((b"high", {PRIORITY: 3}), (b"low", {PRIORITY: 1})))
+        client.end(client.begin(b"committed", properties={PRIORITY: "1"}), COMMITTED)
+    assert store.drain(inbox, now_ms=clock.now_ms).rejected == 0
+    store.deliver(now_ms=clock.now_ms + 30_000)
+    stored = {bytes(row.body).decode(): row.queue_id for row in log_records(store) if row.topic == "T"}
+    assert stored == {"default": 0, "clamped": 3, "timed": 2, "high": 3, "low": 1, "committed": 1}
+    assert [reply.fields["queueId"] for reply in replies] == ["0", "3", "2"]
