@@ -6,7 +6,7 @@ system call, and the supervisor still knows which call was running if the child 
 
 import math
 import signal
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
@@ -18,6 +18,7 @@ from commitlake.pipelines.engine.plugins.awaiting import awaited
 from commitlake.pipelines.engine.plugins.channel import Channel
 from commitlake.pipelines.engine.plugins.journal import RUNNING, Journal
 from commitlake.pipelines.engine.plugins.process_groups import has_programs
+from commitlake.pipelines.engine.plugins.turns import KeyedCalls, Turns
 from commitlake.pipelines.times import system_time_ms
 
 # Not SIGALRM, which user code may need for its own timeouts.
@@ -64,6 +65,7 @@ class CallSeries:
         lanes: A key per call. Calls with the same key never overlap.
         stop_at: Start no call after this `time.monotonic`, except those numbered below `at_least`.
         try_start: Given a call's number, admits it and returns 0, or returns how long it must wait. See `RateLimit`.
+        keyed: The calls belong to keys that take turns. A call may then start before one with a lower number.
     """
 
     bind: Bind
@@ -73,6 +75,10 @@ class CallSeries:
     stop_at: float = math.inf
     at_least: int = 0
     try_start: Callable[[int], float] | None = None
+    keyed: KeyedCalls | None = None
+
+    def turns(self) -> Turns | None:
+        return None if self.keyed is None else Turns(self.keyed, self.threads, self.stop_at, self.try_start)
 
 
 class Reply(Enum):
@@ -109,6 +115,7 @@ class CallRunner:
         self.stop = journal.stop
         self._now = monotonic()
         self._is_awaiting = False
+        self._turns: Turns | None = None
         # The type of the last result that was not awaitable. Finding that out costs as much as a fast listener.
         self._plain_type: type = type(None)
 
@@ -117,8 +124,9 @@ class CallRunner:
         call, states, seconds = series.bind(code, self), self._journal.states, self._journal.seconds
         stop_at, at_least, last_start = series.stop_at, series.at_least, self._journal.stop_at
         self._now = monotonic()
-        is_paced = series.try_start is not None
-        for number in series.numbers:
+        self._turns = turns = series.turns()
+        is_paced = series.try_start is not None and turns is None
+        for number in series.numbers if turns is None else self._in_turns(series, turns):
             if is_paced and not self._await_start(series, number):
                 break
             began = self._now
@@ -131,6 +139,10 @@ class CallRunner:
                 states[number] = result
             else:
                 self.record(number, result)
+
+    def stop_after(self, number: int) -> None:
+        """Start no further call of this call's key, or of the whole series if it has no keys."""
+        self.stop() if self._turns is None else self._turns.drop_key(number)
 
     def invoke(self, function: Callable[..., Any], *arguments: Any) -> Any:
         """Call a user's function under the time limit, and await its result if necessary.
@@ -172,6 +184,18 @@ class CallRunner:
         if hook_method is not None:
             with suppress(BaseException):
                 self.invoke(hook_method, context)
+
+    def _in_turns(self, series: CallSeries, turns: Turns) -> Iterator[int]:
+        while True:
+            now = self._now = monotonic()
+            number, seconds = turns.start(now)
+            if number is not None:
+                turns.end(number)  # no other call can start meanwhile
+                yield number
+            elif seconds == math.inf or now >= min(series.stop_at, self._journal.stop_at[0]):
+                return
+            else:
+                sleep(min(seconds, STOP_CHECK_SECONDS))
 
     def _await_start(self, series: CallSeries, number: int) -> bool:
         """Wait until the rate admits a call, outside its time limit. Return False if the series ends first."""

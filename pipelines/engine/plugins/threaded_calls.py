@@ -31,6 +31,7 @@ from commitlake.pipelines.engine.plugins.call_runner import (
 )
 from commitlake.pipelines.engine.plugins.journal import RUNNING, Journal
 from commitlake.pipelines.engine.plugins.process_groups import has_programs
+from commitlake.pipelines.engine.plugins.turns import Turns
 
 # A series with its id and its journal.
 Request = tuple[int, CallSeries, Journal]
@@ -151,7 +152,8 @@ class _ThreadedRunner(CallRunner):
         self._main = ThreadLoop.current()
         self._thread = threading.local()
         lanes = dict[int, deque[int]]()
-        for number in series.numbers:
+        self._turns = series.turns()
+        for number in series.numbers if self._turns is None else ():
             lanes.setdefault(number if series.lanes is None else series.lanes[number], deque()).append(number)
         self._ready, self._unstarted = deque(lanes.values()), len(series.numbers)
         self._futures: list[Future[None]] = []
@@ -162,8 +164,11 @@ class _ThreadedRunner(CallRunner):
 
     def start(self, code: Any, threads: CallThreads) -> list[Future[None]]:
         call = self._series.bind(code, self)
-        count = 0 if self._is_closed else min(self._series.threads, len(self._ready))
-        self._futures = [threads.submit(partial(self._serve, call)) for _ in range(count)]
+        serve, most = partial(self._serve, call), len(self._ready)
+        if self._turns is not None:
+            serve, most = partial(self._serve_turns, call, self._turns), self._unstarted
+        count = 0 if self._is_closed else min(self._series.threads, most)
+        self._futures = [threads.submit(serve) for _ in range(count)]
         return self._futures
 
     def close(self) -> None:
@@ -247,3 +252,33 @@ class _ThreadedRunner(CallRunner):
             self.record(number, result)
             if lane:
                 ready.append(lane)
+
+    def _serve_turns(self, call: Call, turns: Turns) -> None:
+        series, journal = self._series, self._journal
+        while True:
+            with self._starting:
+                began, is_forced = monotonic(), len(series.numbers) - self._unstarted < series.at_least
+                is_over = (
+                    self._is_closed
+                    or began >= journal.stop_at[0]
+                    or (began >= series.stop_at and not is_forced)
+                )
+                number, seconds = (None, math.inf) if is_over else turns.start(began)
+                if seconds == math.inf:
+                    self.close()
+                    return
+                if number is not None:
+                    self._thread.number = number
+                    journal.states[number] = RUNNING
+                    self._unstarted -= 1
+                    if not self._unstarted:
+                        self.close()
+            if number is None:
+                self._sleep_until(began + min(seconds, STOP_CHECK_SECONDS))
+                continue
+            try:
+                result = call(number)
+            finally:
+                turns.end(number)
+            journal.seconds[number] = monotonic() - began
+            self.record(number, result)

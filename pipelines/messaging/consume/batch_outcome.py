@@ -98,6 +98,7 @@ class BatchOutcome:
         delivered: Queue index and offset of each message passed to the listener, including those that failed.
         failed: One row per failed message that is not `staged`, with its error.
         pending: Queue index and offset of some undelivered messages, always including the first of each queue.
+            If keys take turns, all of them.
         size_bytes: Total record size of the delivered messages.
         task_seconds: The time each task spent calling the listener.
         repeated_tasks: The number of tasks that Spark had started before.
@@ -164,6 +165,10 @@ class BatchOutcome:
         others = self.failed.filter(~pc.field("queue").isin(pa.array(self.unsent_queues, pa.int32())))
         pending = pa.concat_tables([self.pending, first_positions(self.failed), self.staged.firsts])
         return replace(self, failed=others, pending=pending, staged=StagedFailures())
+
+    def first_pending(self, index: int) -> int:
+        """Return the lowest `pending` offset of a queue that has one."""
+        return int(self.pending.filter(pc.field("queue") == index)["queue_offset"].to_numpy().min())
 
     def suspended(self, ranges: Sequence[QueueRange]) -> dict[Queue, list[int]]:
         """Return, per queue, the sorted offsets of the failed messages that block it."""

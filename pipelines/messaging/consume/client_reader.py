@@ -1,8 +1,10 @@
 """The steps that every reader of a client's queues takes: fetch and filter a batch, send back failures, commit offsets."""
 
 import shlex
+import time
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 
 import numpy as np
 import pyarrow as pa
@@ -19,17 +21,24 @@ from commitlake.pipelines.messaging.consume.fetching.batches import (
     next_ranges,
 )
 from commitlake.pipelines.messaging.consume.fetching.class_filtering import apply_class_filter
+from commitlake.pipelines.messaging.consume.fetching.pacing import WATCH_SECONDS
+from commitlake.pipelines.messaging.consume.keys.leftovers import Leftovers
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
+from commitlake.pipelines.messaging.consume.options import RunLimits
+from commitlake.pipelines.messaging.consume.priorities import outranked, read_urgency
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.retries.send_back_failures import send_back_failures
 from commitlake.pipelines.messaging.consume.run import ConsumerRun
 from commitlake.pipelines.messaging.consume.skipper import Skipper
-from commitlake.pipelines.messaging.consume.skipping.clearance import Clearance
+from commitlake.pipelines.messaging.consume.skipping.clearance import Clearance, last_append
 from commitlake.pipelines.messaging.retry.backoff import with_backoff
 from commitlake.pipelines.reading.filter.class_filters import ClassFilter
 from commitlake.pipelines.reading.query.holds import read_hold_end_ms
+from commitlake.pipelines.storage.encodings.key_positions import KeyPositions
 from commitlake.pipelines.storage.metadata.groups import DEFAULT_RETRY_MAX_TIMES
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
+from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
+from commitlake.pipelines.storage.store.snapshot import Snapshot
 
 # A batch that is too large is shortened to this part of the limit, so that one more attempt is usually enough.
 _BYTES_AIMED_AT = 0.9
@@ -69,13 +78,34 @@ class ClientReader:
             for queue in client.queues
             if run.locks is None or client.lock_name(queue) not in run.locks.left
         ]
-        self._position = offsets.start(queues)
+        self._position = offsets.start(queues, run.may_have_keys)
+        self._urgency = read_urgency(self._position.snapshot, queues)
+        self._leftovers = None
+        if self._position.keys and run.options.fair_by is None:
+            self._leftovers = Leftovers(offsets, self._position)
+        offsets.complete = self._leftovers and self._leftovers.completed
         self._owned = [queue for queue in queues if self._owns(queue)]
         self._ends = dict(self._position.ends)
         self._generations = {queue: offset.generation for queue, offset in self._position.committed.items()}
         self._may_have_blocked = run.options.orderly or bool(self._position.in_flight)
         # A broadcasting client gets every message, even one that the group has sent back in clustering mode.
         self._claimant = run.group.group if run.sends_back else None
+
+    def must_yield(self, snapshot: Snapshot) -> bool:
+        """Return whether the poll should end, because new messages may have another key or a higher priority."""
+        run, before = self._run, self._position.snapshot
+        if (
+            (self._urgency or run.options.fair_by is not None)
+            and time.monotonic() - run.began >= max(run.poll.next_in_seconds, WATCH_SECONDS)
+            and run.limits == RunLimits()  # a limit is a rate per interval
+            and last_append(snapshot) > last_append(before)
+        ):
+            old, new = map(read_unverified_log_offsets, (before, snapshot))
+            grown = [queue for queue in self._owned if new.next_of(*queue) > old.next_of(*queue)]
+            run.has_yielded |= bool(
+                grown if run.options.fair_by else outranked(self._position.unread, grown, self._urgency)
+            )
+        return run.has_yielded
 
     def _owns(self, queue: Queue) -> bool:
         return self._run.owns(self._lock_name(queue))
@@ -102,13 +132,17 @@ class ClientReader:
             batch = fetch_batch(
                 position.source, ranges, group, self._selection, position.snapshot, extent, position.is_ahead
             )
-            return batch.without(delivered)
+            batch = batch.without(delivered)
+            if self._leftovers is None:
+                return batch
+            return self._leftovers.only_unfinished(batch, self._skipper.decide_surveyed)
 
         run.tags.expect_intended(position.source, self._selection.subscription)
         messages, size_bytes = run.remaining()
         has_retries = any(starts[queue] < ends[queue] for queue in self._shared & starts.keys())
         # With a filter, skips or other topics' retries, the entries needed for `messages` are unknown.
-        if messages is not None and self._selection.is_all and not has_retries and not run.skips.has_any:
+        has_gaps = has_retries or run.skips.has_any or self._leftovers is not None
+        if messages is not None and self._selection.is_all and not has_gaps:
             entries = min(entries, messages)
         batch = fetch(next_ranges(starts, ends, generations, entries))
         while batch.size_bytes > max_bytes and (entries := sum(each.messages for each in batch.ranges)) > 1:
@@ -123,6 +157,12 @@ class ClientReader:
         if size_bytes is not None and limited_bytes > size_bytes and run.taken_messages:
             return None  # only a run's first message may exceed --max-bytes
         return batch if limited == batch.ranges else fetch(limited).without(skipped.offsets)
+
+    def _cleared(self, batch: FetchBatch) -> FetchBatch:
+        """Record and leave out the messages that the group skips."""
+        skipped = self._skipper.decide(batch)
+        self._clearance = skipped.clearance
+        return batch.without(skipped.offsets)
 
     def _known_extent(self, ranges: Sequence[QueueRange], max_bytes: float) -> Extent | None:
         """Return an extent of the ranges that has at most `max_bytes`, if that is cheaper than the exact one."""
@@ -144,13 +184,14 @@ class ClientReader:
 
     def _send_back(self, ranges: Sequence[QueueRange], outcome: BatchOutcome) -> None:
         """Retry or dead-letter the failed messages. Their offsets may be committed only afterwards."""
-        run, tally, failed, staged = self._run, self._run.tally, outcome.unsuspended, outcome.staged
-        if not failed.num_rows and not staged.count:
-            return
-        tally.counts.sent_back.update(
-            send_back_failures(run, self._selection.subscription.topic, outcome, ranges)
-        )
-        if not run.sends_back:
+        if outcome.unsuspended.num_rows or outcome.staged.count:
+            topic = self._selection.subscription.topic
+            self._count_sent(outcome, send_back_failures(self._run, topic, outcome, ranges))
+
+    def _count_sent(self, outcome: BatchOutcome, counts: Mapping[str, int]) -> None:
+        tally, failed, staged = self._run.tally, outcome.unsuspended, outcome.staged
+        tally.counts.sent_back.update(counts)
+        if not self._run.sends_back:
             tally.counts.not_retried += failed.num_rows + staged.count
             tally.log.kept(pa.concat_tables([failed, staged.sample]))
             tally.log.count_unnamed(staged.count - staged.sample.num_rows)
@@ -194,6 +235,20 @@ class ClientReader:
                 )
         # A message that was sent back is not called again after a crash, but one that blocks its queue must be the next.
         return next_offsets.keys() - self._offsets.commit(advances, may_defer=not suspended)
+
+    def _commit_keys(self, positions: Mapping[Queue, KeyPositions], may_defer: bool) -> set[Queue]:
+        """Like `_commit`, for a group with `fair_by`."""
+        offsets, has_locks = self._offsets, self._run.locks is not None
+        advances = [
+            replace(
+                offsets.advance(queue, each.lowest, self._position.generation_of(queue), has_locks), keys=each
+            )
+            for queue, each in positions.items()
+            if self._owns(queue)
+        ]
+        if self._position.in_flight:  # from a hold before the group had `fair_by`
+            offsets.commit_in_flight(advances, {}, {}, {}, dict.fromkeys(positions, ()))
+        return positions.keys() - offsets.commit(advances, may_defer)
 
     def _note_finished(
         self,

@@ -9,6 +9,7 @@ from commitlake.pipelines.messaging.consume.fetching.tail import LogTail
 from commitlake.pipelines.messaging.consume.flow import Flow
 from commitlake.pipelines.messaging.consume.offsets.position import ClientQueues
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
+from commitlake.pipelines.messaging.consume.priorities import expect_no_priorities
 from commitlake.pipelines.messaging.consume.result import ConsumeResult
 from commitlake.pipelines.messaging.consume.retries.survey import (
     adopted_retries,
@@ -23,6 +24,7 @@ from commitlake.pipelines.messaging.consume.source import ReplicaChoice
 from commitlake.pipelines.messaging.consume.subscriptions.joining import JOINING, GroupMembership
 from commitlake.pipelines.messaging.produce.put_traces import expect_trace_topic
 from commitlake.pipelines.reading.query.holds import is_paused
+from commitlake.pipelines.reading.query.key_positions import read_key_positions
 from commitlake.pipelines.reading.query.queues import awaiting_dispatch, can_read_ahead
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
@@ -54,6 +56,10 @@ class Consumer:
         self._clients: Sequence[ClientQueues] = ()
         self._waiting = 0, 0  # the result's `queues_left` and `awaiting_dispatch`
         self._is_paused = False
+        # Whether the last poll has ended early for newer messages.
+        self.has_yielded = False
+        # The leases under which the group was found to have no positions of keys.
+        self._without_keys: object = None
 
     def poll(self, limits: PollLimits) -> ConsumeResult:
         """Deliver the messages that are readable now. If that fails, the consumer releases its queues."""
@@ -69,7 +75,7 @@ class Consumer:
             raise
 
     def _run_steps(self, limits: PollLimits) -> None:
-        source = self._replicas.choose()
+        source, self.has_yielded = self._replicas.choose(), False
         self.delivery.settle(limits.next_in_seconds)  # the calls that have ended since the last poll
         snapshot = self._context.store.snapshot()
         if self._pause_if_disabled(snapshot):
@@ -84,7 +90,7 @@ class Consumer:
         trackers = self._control_flow(run, assigned)
         self._read(run, membership, trackers)
         self._commit(run, trackers)
-        self._waiting = queues_left, undispatched
+        self._waiting, self.has_yielded = (queues_left, undispatched), run.has_yielded
         if limits.is_last_poll:  # no later one would report a pause that has ended this one
             self._pause_if_disabled(self._context.store.snapshot())
 
@@ -112,6 +118,8 @@ class Consumer:
             expect_trace_topic(snapshot)
         membership = member.membership(snapshot)
         start, calls = member.start_options(membership.group), arguments.call_options(membership.group)
+        if calls.orderly:
+            expect_no_priorities(snapshot, member.group, membership.topics)
         return membership, ConsumerRun(
             self._context,
             membership.group,
@@ -190,16 +198,24 @@ class Consumer:
     def _control_flow(self, run: ConsumerRun, assigned: AssignedQueues) -> list[OffsetTracker]:
         """Apply the group's hold, and this consumer's part of its rate. Return the trackers in the order to read them."""
         self._flow.read_holds(self._context, self._member.group)
-        if (rate := run.options.max_rate) is not None:
+        if run.options.fair_by is not None:
+            self._flow.read_key_holds(self._context.store.snapshot(), self._member.group)
+        if self._member.arguments.has_rate:
             own = sum(run.owns(each.lock_name(queue)) for each in self._clients for queue in each.queues)
-            self._flow.rate = rate * self._share.part_of_rate(assigned, own)
+            part, options = self._share.part_of_rate(assigned, own), run.options
+            self._flow.rate = options.max_rate and options.max_rate * part
+            self._flow.key_pace.rate = options.max_rate_per_key and options.max_rate_per_key * part
         return self._share.in_reading_order(self._flow.held_last)
 
     def _read(self, run: ConsumerRun, membership: GroupMembership, trackers: Sequence[OffsetTracker]) -> None:
         """Fetch and filter the messages, and call the listener. A long read also commits as it goes."""
         run.follows_filter = self._member.has_joined
         store, locks = self._context.store, self._share.locks
-        self._skips.follow(store.snapshot(), (store.uri, locks.lease, locks.held))
+        snapshot, share = store.snapshot(), (store.uri, locks.lease, locks.held)
+        self._skips.follow(snapshot, share)
+        if share != self._without_keys:  # only the holder of a queue can give it positions
+            run.may_have_keys = bool(run.options.fair_by or read_key_positions(snapshot, self._member.group))
+            self._without_keys = None if run.may_have_keys else share
         self.delivery.read(run, trackers, membership.class_filters)
 
     def _commit(self, run: ConsumerRun, trackers: Sequence[OffsetTracker]) -> None:

@@ -1,16 +1,20 @@
-"""A consumer's flow control from poll to poll: its part of `max_rate`, and the group's hold."""
+"""A consumer's flow control from poll to poll: its part of the rates, and the holds of the group and its keys."""
 
 import math
 import time
 import uuid
 from collections.abc import Collection, Mapping, Sequence
+from itertools import count
 
 from commitlake.pipelines.engine.plugins.rate_limit import RateLimit, gap_seconds
+from commitlake.pipelines.messaging.consume.keys.turns import KeyPace
 from commitlake.pipelines.messaging.consume.offsets.committed import read_in_flight
 from commitlake.pipelines.messaging.consume.offsets.position import holds_in
 from commitlake.pipelines.messaging.consume.queues import Queue
-from commitlake.pipelines.reading.query.holds import read_hold_end_ms
+from commitlake.pipelines.reading.query.holds import hold_end_ms, read_hold_end_ms
+from commitlake.pipelines.reading.query.key_positions import read_key_positions
 from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.times import format_time
 
 # After a hold, the other queues go first for at most this long, so that their backlog cannot starve the held ones.
@@ -56,6 +60,8 @@ class Flow:
         held_until_ms: The end of the group's hold, if it is held.
         next_batch_at: The `time.monotonic` before which the rate allows no batch of Spark tasks.
         seconds_per_message: The listener's time in the last such batch.
+        key_pace: The rate of each key, and its last calls. The holder of the pool's lock may add calls.
+        has_seen_key: Whether a message has had the property of `fair_by`.
     """
 
     def __init__(self) -> None:
@@ -63,6 +69,11 @@ class Flow:
         self.held_until_ms: int | None = None
         self.next_batch_at = -math.inf
         self.seconds_per_message = 0.0
+        self.key_pace = KeyPace()
+        self.has_seen_key = False
+        # Returns another number each time, so that a key's queues take turns.
+        self.rotate = count().__next__
+        self._key_holds: Mapping[int, int] = {}
         self._held_ms: Mapping[Queue, int] = {}
         self._latest_ms = 0
         self._head_start_ends = -math.inf
@@ -85,6 +96,16 @@ class Flow:
             {queue: max(wait.due_ms for wait in waits) for queue, waits in holds.items()}, until_ms
         )
 
+    def read_key_holds(self, snapshot: Snapshot, group: str) -> None:
+        keys = (each for positions in read_key_positions(snapshot, group).values() for each in positions.keys)
+        holds = sorted((each.held_until_ms, each.key_hash) for each in keys if each.held_until_ms is not None)
+        self._key_holds = {key: until_ms for until_ms, key in holds}
+
+    def held_keys(self, now_ms: int, *own: Mapping[int, int]) -> set[int]:
+        """Return the keys that are held now, by the store or by some holds that may not be stored yet."""
+        holds = (each for by_key in (self._key_holds, *own) for each in by_key.items())
+        return {key for key, until_ms in holds if until_ms > now_ms and hold_end_ms([until_ms], now_ms)}
+
     def note_holds(self, held_ms: Mapping[Queue, int], until_ms: int | None) -> None:
         """Begin a poll, given the end of each queue's stored hold, and of the group's if that is still to come."""
         self._held_ms = held_ms
@@ -96,8 +117,8 @@ class Flow:
 
     def await_last_gap(self, batch_size: int) -> None:
         """Wait before the queues are released, so that the next run's first call cannot crowd this run's last second."""
-        if self.rate is not None:
-            time.sleep(min(gap_seconds(batch_size, self.rate), 1.0))
+        if rates := [each for each in (self.rate, self.key_pace.rate) if each is not None]:
+            time.sleep(min(gap_seconds(batch_size, min(rates)), 1.0))
 
     def note_batch(self, messages: int, task_seconds: float, call_seconds: float, last_messages: int) -> None:
         """Account for a batch that has just ended. Its tasks may have ended with calls of `last_messages` in all."""

@@ -108,6 +108,8 @@ class ConsumerRun:
         follows_filter: Whether the stored subscriptions apply, which they do not on a slave.
         tags: Checks the tag filters before messages are skipped.
         taken_messages: The messages that count towards the limits.
+        may_have_keys: False if the group has no rows in `key_positions`, and can get none.
+        has_yielded: The poll has ended early, so that the next one reads messages that must not wait for this backlog.
     """
 
     context: JobContext
@@ -128,6 +130,9 @@ class ConsumerRun:
     follows_filter: bool = False
     taken_messages: int = 0
     taken_bytes: int = 0
+    may_have_keys: bool = False
+    has_yielded: bool = False
+    began: float = field(default_factory=time.monotonic)
 
     @cached_property
     def _deadline(self) -> float:

@@ -9,6 +9,7 @@ from functools import partial
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.messaging.consume.fetching.batches import POSITIONS, FetchBatch, QueueRange
@@ -79,11 +80,17 @@ class Skipper:
         return replace(decision, clearance=decision.clearance.after_search(snapshot, began))
 
     def decide_pulled(self, ranges: Sequence[QueueRange], candidates: Callable[[], pa.Table]) -> SkipDecision:
-        """Decide about messages that the driver has, in a group without `newest_only`. See CANDIDATE_COLUMNS."""
+        """Decide about messages that the driver has, except by `newest_only`. See CANDIDATE_COLUMNS."""
         run, snapshot = self._run, self._run.context.store.snapshot()
         if run.options.max_age_ms is None and not cancellation_count(snapshot) and not run.skips.has_any:
             return SkipDecision({}, Clearance(last_append(snapshot)))
         return self._decide(snapshot, ranges, candidates(), None)
+
+    def decide_surveyed(self, ranges: Sequence[QueueRange], rows: pa.Table) -> Mapping[Queue, np.ndarray]:
+        """Return the offsets to leave out of messages that keys have left behind. Their filter may have changed since."""
+        if pc.all(rows["is_selected"], min_count=0).as_py():
+            return self.decide_pulled(ranges, lambda: rows).offsets
+        return self._decide(self._run.context.store.snapshot(), ranges, rows, None).offsets
 
     def _decide(
         self,
@@ -111,6 +118,8 @@ class Skipper:
             reasons[applies & ~is_skipped] = str(reason)
             is_skipped[applies] = True
 
+        if "is_selected" in candidates.column_names:
+            apply(SkipReason.FILTERED, ~candidates["is_selected"].to_numpy())
         apply(SkipReason.CANCELLED, np.isin(origins, cancelled_among(snapshot, self._group, origins)))
         apply(SkipReason.TOO_OLD, too_old_ms <= now_ms)
         if replaced is not None:

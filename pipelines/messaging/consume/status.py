@@ -39,6 +39,8 @@ class ConsumeStatus(Enum):
 class RetryLater(Exception):
     """Raise this in a listener to hold its whole group for some time, as after HTTP 429 or during an outage.
 
+    In a group with `fair_by`, it holds only the message's key, and the other keys continue.
+
     The message keeps its place and uses no attempt. The hold is stored, so other instances and later runs respect it, and
     a scheduled run ends successfully. Afterwards, the group's other queues go first. A listener that takes a list can set
     `ack_index` first, to acknowledge the messages that it has completed.

@@ -330,11 +330,11 @@ class Groups:
         ends_at = math.inf if self._schedule.every is None else member.started_at + POLL_SECONDS
         poll = partial(_poll, member, max_tasks, self._schedule, ends_at)
         self._steps.start(member.name, poll, partial(self._apply, member))
-        self._steps.when_ended(member.name, partial(self._wake_if_behind, ends_at))
+        self._steps.when_ended(member.name, partial(self._wake_if_behind, member, ends_at))
 
-    def _wake_if_behind(self, ends_at: float) -> None:
+    def _wake_if_behind(self, member: _Member, ends_at: float) -> None:
         """Do not let a backlog, or a group that waits for a slot, wait for the next interval too."""
-        if self._waiting or time.monotonic() >= ends_at:
+        if self._waiting or member.consumer.has_yielded or time.monotonic() >= ends_at:
             self._schedule.wake()
 
     def _apply(self, member: _Member, result: ConsumeResult) -> None:

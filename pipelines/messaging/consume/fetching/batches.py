@@ -26,6 +26,7 @@ from commitlake.pipelines.storage.log.claims import (
     Span,
     at_offsets,
     claims_taken,
+    in_spans,
     joined_spans,
     may_be_claimed,
     spans_of_offsets,
@@ -45,6 +46,7 @@ from commitlake.schemas import COMMITLOG, CONSUME_QUEUE
 POSITIONS = pa.schema([("queue", pa.int32()), ("queue_offset", pa.int64())])
 # The resolution of a BacklogMap, in entries of a queue.
 BLOCK_ENTRIES = 500
+_OFFSET_BITS = 44
 
 
 @dataclass(frozen=True)
@@ -137,6 +139,7 @@ class FetchBatch:
         already: Queue and offset of each message that matches the filter but was already delivered.
         size_bytes: An upper bound on the total size of the records.
         spans: The parts of the log that are read.
+        chosen: The number of messages, if they were chosen one by one.
     """
 
     ranges: Sequence[QueueRange]
@@ -145,6 +148,12 @@ class FetchBatch:
     already: pa.Table
     size_bytes: int = 0
     spans: Sequence[Span] = ()
+    chosen: int | None = None
+
+    @property
+    def entries(self) -> int:
+        """An upper bound on the number of messages."""
+        return sum(each.messages for each in self.ranges) if self.chosen is None else self.chosen
 
     def without(self, delivered: Mapping[Queue, np.ndarray]) -> FetchBatch:
         """Exclude the given queue offsets, which need no call."""
@@ -197,6 +206,7 @@ def fetch_batch(
     home: Snapshot | None = None,
     extent: Extent | None = None,
     reads_ahead: bool = False,
+    chosen: pa.Table | None = None,
 ) -> FetchBatch:
     """Select the commit log rows that lie in the given queue offset ranges and match the subscription's filter.
 
@@ -206,12 +216,14 @@ def fetch_batch(
         home: A snapshot of the master, which has the newest retries. Needed only if `snapshot` is of a slave.
         extent: Covers the ranges. It saves a query, unless the subscription has tags.
         reads_ahead: The ranges may include messages that await dispatch.
+        chosen: The `physical_offset`, `size_bytes` and `queue` of the only messages to select.
     """
-    snapshot = after_redactions(snapshot)
-    entries = _entries(snapshot, ranges, reads_ahead)
-    if selection.has_codes:
-        columns = ("physical_offset", "size_bytes", "queue")
-        selected = entries.where(selection.of_entry()).select(*columns).toArrow().sort_by("physical_offset")
+    snapshot, selected = after_redactions(snapshot), chosen
+    if selected is None and selection.has_codes:
+        entries = _entries(snapshot, ranges, reads_ahead).where(selection.of_entry())
+        selected = entries.select("physical_offset", "size_bytes", "queue").toArrow()
+    if selected is not None:
+        selected = selected.sort_by("physical_offset")
         offsets, queues = (
             selected.column(name).to_numpy().astype(np.int64) for name in ("physical_offset", "queue")
         )
@@ -227,22 +239,43 @@ def fetch_batch(
         rows = rows.withColumn("generation", _generation(ranges))
     else:
         # One row per segment.
-        spans, largest_size, size_bytes = extent or Extent.of(_summarized(entries).collect())
+        extent = extent or Extent.of(_summarized(_entries(snapshot, ranges, reads_ahead)).collect())
+        spans, largest_size, size_bytes = extent
         within = snapshot.read_in_tasks(COMMITLOG, at_offsets(spans)).where(has_content() & has_queue_entry())
         rows = _in_ranges(within.where(_around(ranges).condition()), ranges).where(selection.of_row())
     if shared := [each.queue[0] for each in ranges if selection.origin_in(each.queue[0]) is not None]:
         is_own = F.when(F.col("topic") == shared[0], F.col("origin") == selection.origin).otherwise(True)
         rows = with_origin(rows, selection.subscription.group).where(is_own).drop("origin")
+    count = None if chosen is None else chosen.num_rows
+    batch = FetchBatch(ranges, rows, largest_size, POSITIONS.empty_table(), size_bytes, spans, count)
     if group is None or not (taken := _sent_back(home or snapshot, group, spans)).num_rows:
-        return FetchBatch(ranges, rows, largest_size, POSITIONS.empty_table(), size_bytes, spans)
+        return batch
     claim = claim_of(group, F.col("generation"))
     mine = F.broadcast(snapshot.store.spark.createDataFrame(taken.combine_chunks()))
     is_taken = (F.col("physical_offset") == mine["taken_offset"]) & (claim == mine["taken_claim"])
     # Collects 12 bytes per message whose claim is on the driver already.
     already = rows.join(mine, is_taken, "left_semi").select(*POSITIONS.names).toArrow()
-    return FetchBatch(
-        ranges, rows.join(mine, is_taken, "left_anti"), largest_size, already, size_bytes, spans
+    return replace(batch, rows=rows.join(mine, is_taken, "left_anti"), already=already)
+
+
+def extent_in(
+    snapshot: Snapshot,
+    ranges: Sequence[QueueRange],
+    parts: Sequence[Sequence[tuple[int, int]]],
+    reads_ahead: bool,
+) -> Extent:
+    """Find the extent of some half-open parts of each range, without the gaps between them."""
+    starts, ends = (
+        np.sort([index << _OFFSET_BITS | part[side] for index, own in enumerate(parts) for part in own])
+        for side in (0, 1)
     )
+    # Doubled, no position equals a bound, so each search yields the number of bounds up to it.
+    position = (F.shiftleft(F.col("queue").cast("long"), _OFFSET_BITS) + F.col("queue_offset")) * 2 + 1
+    begun, ended = (-search(bounds * 2, position) for bounds in (starts, ends))
+    near = joined_spans([(start, end - 1) for own in parts for start, end in own])
+    entries = _entries(after_redactions(snapshot), ranges, reads_ahead).where(in_spans("queue_offset", near))
+    rows = _summarized(entries.where(begun > ended), (begun + ended).alias("part")).collect()
+    return Extent.of(rows)._replace(spans=joined_spans([(row["first"], row["last"]) for row in rows]))
 
 
 def with_origin(retries: DataFrame, group: str) -> DataFrame:

@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from typing import Any
 
+import numpy as np
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
@@ -14,7 +15,6 @@ from commitlake.pipelines.engine.plugins.isolation import IsolatedCode
 from commitlake.pipelines.engine.plugins.loading import load_driver_function, load_function, load_hook
 from commitlake.pipelines.engine.plugins.names import UserFunction
 from commitlake.pipelines.engine.plugins.permits import PermitAddress
-from commitlake.pipelines.engine.plugins.rate_limit import RateLimit
 from commitlake.pipelines.engine.plugins.signatures import Slot, find_slot
 from commitlake.pipelines.engine.runtime.query_size import has_one_partition, note_large_read
 from commitlake.pipelines.engine.spark_internals.arrow import row_limited_batches
@@ -22,6 +22,7 @@ from commitlake.pipelines.messaging.consume.batch_outcome import BatchOutcome
 from commitlake.pipelines.messaging.consume.fetching.batches import FetchBatch
 from commitlake.pipelines.messaging.consume.fetching.pacing import OVERRUN_SECONDS
 from commitlake.pipelines.messaging.consume.flow import Flow, callers_for, task_limits
+from commitlake.pipelines.messaging.consume.keys.turns import KEY, TURN, TurnSource
 from commitlake.pipelines.messaging.consume.listeners.calls import CONTEXT, Listener, takes_a_dataframe
 from commitlake.pipelines.messaging.consume.listeners.dataframe import deliver_dataframe
 from commitlake.pipelines.messaging.consume.listeners.distribution import Distribution, Split
@@ -74,6 +75,11 @@ class LoadedListener:
                 "A DataFrame listener receives a whole batch, so --orderly, --batch-size, --consume-threads and --hook do "
                 "not apply. Omit them, and pass --no-orderly if the group is configured as orderly."
             )
+        if self.is_dataframe and options.fair_by is not None:
+            raise conflict(
+                "A DataFrame listener receives a whole batch at once, so --fair-by cannot give its keys turns. Use a "
+                "listener that takes messages."
+            )
         if self.is_dataframe and options.max_rate is not None:
             raise conflict(
                 "A DataFrame listener receives a whole batch at once, so --max-rate cannot pace it. Use a listener that "
@@ -84,6 +90,20 @@ class LoadedListener:
 def message_rows(batch: FetchBatch) -> DataFrame:
     """Select the columns that a CallPlan needs."""
     return batch.rows.select("queue", *message_columns()).drop(*QUEUE_COLUMNS)
+
+
+@dataclass(frozen=True)
+class KeyedRows:
+    """Describes a batch whose keys take turns.
+
+    Attributes:
+        columns: KEY and TURN.
+        keys: The key of each message.
+    """
+
+    columns: Mapping[str, Column]
+    keys: np.ndarray
+    turns: TurnSource
 
 
 @dataclass(frozen=True)
@@ -110,6 +130,7 @@ class BatchJob:
         staging: BatchStaging,
         watching: AbstractContextManager[PermitAddress],
         distribution: Distribution,
+        keyed: KeyedRows | None = None,
     ) -> BatchOutcome:
         """Deliver as much of a batch as fits into about `seconds`. A DataFrame listener always gets all of it.
 
@@ -127,9 +148,13 @@ class BatchJob:
             return deliver_dataframe(batch, loaded.function, selection, max_unpacked_bytes, staging)
         queues = [each.queue for each in batch.ranges]
         rows, stop_time, split = message_rows(batch), math.inf, None
+        tasks = self._task_count(batch.entries, len(batch.ranges))
+        entries = [sum(each.messages for each in batch.ranges[task::tasks]) for task in range(tasks)]
         if distribution is Distribution.SPLIT:
             split = Split.of(batch.ranges, selection.retry_topics, self.options, self._most_tasks())
-        if distribution is Distribution.DIRECT:
+        if keyed is not None:
+            rows, entries = self._by_key(rows, keyed, len(queues))
+        elif distribution is Distribution.DIRECT:
             rows = rows if self.max_tasks is None else rows.coalesce(self.max_tasks)
             seconds, stop_time = math.inf, time.time() + seconds + OVERRUN_SECONDS
         elif split is not None:
@@ -138,7 +163,6 @@ class BatchJob:
             )
             seconds += self.split_overrun_seconds
         else:
-            tasks = self._task_count(batch)
             is_small = tasks == 1 and has_one_partition(context.spark)  # then one stage scans and delivers
             rows = self._sorted(
                 rows.coalesce(1) if is_small else rows.repartitionById(tasks, F.col("queue")), batch
@@ -154,7 +178,8 @@ class BatchJob:
                 for index, queue in enumerate(queues)
                 if queue in in_flight
             },
-            self._task_rates(batch),
+            () if self.flow.rate is None else task_limits(self.flow.rate, entries),
+            keyed and keyed.turns,
         )
         task = ListenerTask(
             IsolatedCode.of("listener", listener, self.options.timeout_seconds),
@@ -171,6 +196,17 @@ class BatchJob:
         ):
             return run_tasks(rows, replace(task, driver=driver).run, staging if is_large(batch) else None)
 
+    def _by_key(self, rows: DataFrame, keyed: KeyedRows, queues: int) -> tuple[DataFrame, list[int]]:
+        """Divide the keys among tasks. Return the rows, and each task's number of messages if there is a rate."""
+        has_rate = self.flow.rate is not None or self.options.max_rate_per_key is not None
+        # A rate needs each key in one task. Otherwise its queues may be in several.
+        lane = F.col(KEY) if has_rate else F.col(KEY).bitwiseXOR(F.col("queue"))
+        tasks = self._task_count(len(keyed.keys), len(np.unique(keyed.keys)) * (1 if has_rate else queues))
+        rows = rows.withColumns(dict(keyed.columns)).repartitionById(
+            tasks, F.pmod(lane, F.lit(tasks)).cast("int")
+        )
+        return rows.sortWithinPartitions(TURN), np.bincount(keyed.keys % tasks, minlength=tasks).tolist()
+
     def _call_number(self, batch: FetchBatch) -> Column:
         """Number the calls within each queue."""
         return F.floor(batch.distance() / self.options.batch_size)
@@ -184,19 +220,12 @@ class BatchJob:
         cores = self.context.spark.sparkContext.defaultParallelism
         return min(cores, self.max_tasks or cores)
 
-    def _task_count(self, batch: FetchBatch) -> int:
-        """Choose how many Spark tasks deliver a batch that is partitioned by queue."""
-        worthwhile = math.ceil(sum(each.messages for each in batch.ranges) / MESSAGES_PER_TASK)
+    def _task_count(self, entries: int, parts: int) -> int:
+        """Choose how many Spark tasks deliver a batch whose parts, such as its queues, are not divided."""
+        worthwhile = math.ceil(entries / MESSAGES_PER_TASK)
         if (rate := self.flow.rate) is not None:
             seconds = self.flow.seconds_per_message  # unknown before the first batch
             needed = callers_for(rate, seconds, self.options.threads) if seconds else worthwhile
             # Tasks do not know of each other, so all may start a call at once. That must fit in a tenth of the rate.
             worthwhile = min(needed, int(rate / 10 / self.options.batch_size))
-        return max(min(worthwhile, len(batch.ranges), self._most_tasks()), 1)
-
-    def _task_rates(self, batch: FetchBatch) -> list[RateLimit]:
-        if (rate := self.flow.rate) is None:
-            return []
-        tasks = self._task_count(batch)
-        entries = [sum(each.messages for each in batch.ranges[task::tasks]) for task in range(tasks)]
-        return task_limits(rate, entries)
+        return max(min(worthwhile, parts, self._most_tasks()), 1)

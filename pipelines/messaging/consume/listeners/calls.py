@@ -109,10 +109,10 @@ def listener_call(
         return system_time_ms() if fixed_now_ms is None else fixed_now_ms
 
     def outcome_of_exception(
-        failure: BaseException, context: ConsumeContext, messages: int
+        failure: BaseException, context: ConsumeContext, number: int, messages: int
     ) -> ListenerOutcome:
         if (hold := requested_hold(failure)) is not None:
-            runner.stop()
+            runner.stop_after(number)
             is_partial = _context_error(context) is None and 0 <= context.ack_index < messages - 1
             ack_index = context.ack_index if is_partial else -1
             return ListenerOutcome(ack_index, 0, RETRY_LATER, hold.error, hold_ms=hold.delay_ms)
@@ -141,7 +141,7 @@ def listener_call(
             outcome = ListenerOutcome.of(CallFailure.timeout(runner.limit_seconds))
             outcome = replace(outcome, traceback=tracebacks.first(timeout.__context__))
         except BaseException as failure:  # even SystemExit fails only its call
-            outcome = outcome_of_exception(failure, context, len(messages))
+            outcome = outcome_of_exception(failure, context, number, len(messages))
         else:
             is_plain_success = status is success and not takes_context
             outcome = ALL_SUCCEEDED if is_plain_success else _interpret(status, context, len(messages))

@@ -28,7 +28,7 @@ class FinishedCalls:
     """The per-message results of a set of calls.
 
     Attributes:
-        rows: The delivered rows of the plan's batch, by queue and offset.
+        rows: The delivered rows of the plan's batch, in the order of its `rows`.
         suspects: The rows whose calls ended with their process, if it is not known which message caused that.
         tell_hook: Prepares a call of the hook for each of the `ended` calls that failed with their process.
     """

@@ -1,5 +1,6 @@
 """Divide an Arrow batch of messages into listener calls. It must not import PySpark."""
 
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -9,8 +10,9 @@ import numpy as np
 import pyarrow as pa
 
 from commitlake.pipelines.engine.plugins.call_runner import Call, CallRunner, CallSeries
-from commitlake.pipelines.engine.plugins.journal import NOT_CALLED
+from commitlake.pipelines.engine.plugins.journal import NOT_CALLED, CallResults
 from commitlake.pipelines.engine.plugins.rate_limit import RateLimit
+from commitlake.pipelines.messaging.consume.keys.turns import KEY, TURN, TurnSource, ranks_in_runs
 from commitlake.pipelines.messaging.consume.listeners.calls import (
     ALL_SUCCEEDED,
     Listener,
@@ -33,7 +35,9 @@ class MessageSource:
     Attributes:
         queues: The queue of each index in the `queue` column.
         tries: Earlier failed attempts of orderly messages, by queue index and offset.
-        rates: The rate limit of each task, if there is one. Task N has the queues whose index is N modulo their number.
+        rates: The rate limit of each task, if there is one. Task N has the queues whose index is N modulo their number,
+            or with `turns` the keys.
+        turns: Set if keys take turns.
     """
 
     group: str
@@ -42,6 +46,7 @@ class MessageSource:
     max_unpacked_bytes: int = MAX_UNPACKED_BYTES
     tries: Mapping[int, Mapping[int, int]] = field(default_factory=dict)
     rates: Sequence[RateLimit] = ()
+    turns: TurnSource | None = None
 
     @cached_property
     def queues_with_retries(self) -> set[int]:
@@ -75,10 +80,10 @@ class _BatchColumns(Columns):
 
 @dataclass(frozen=True)
 class CallPlan:
-    """Listener calls for rows of an Arrow batch, in round-robin order of their queues.
+    """Listener calls for rows of an Arrow batch, in round-robin order of their queues, or in the turns of their keys.
 
     Attributes:
-        rows: Row numbers, by queue and offset. Call N gets `rows[starts[N]:ends[N]]`, which belong to `queues[N]`.
+        rows: Row numbers. Call N gets `rows[starts[N]:ends[N]]`, which belong to `queues[N]`, in the queue's order.
         stops_if_invalid: Start no call after one that has returned an invalid value.
     """
 
@@ -96,26 +101,51 @@ class CallPlan:
         cls, source: MessageSource, options: CallOptions, batch: pa.RecordBatch, rows: np.ndarray, size: int
     ) -> CallPlan:
         queues = batch.column("queue").to_numpy()[rows]
-        in_queue = np.arange(len(rows)) - np.searchsorted(queues, queues)
-        starts = np.flatnonzero(in_queue % size == 0)
-        order = np.argsort(in_queue[starts], kind="stable")
+        if source.turns is None:
+            turns = places = np.arange(len(rows)) - np.searchsorted(queues, queues)
+        else:
+            keys, turns = (batch.column(name).to_numpy()[rows] for name in (KEY, TURN))
+            # A call has one key, so that RetryLater holds no other.
+            by_key = np.argsort(keys, kind="stable") if size > 1 else np.arange(len(rows))
+            rows, queues, turns = rows[by_key], queues[by_key], turns[by_key]
+            places = ranks_in_runs(keys[by_key], queues)
+        starts = np.flatnonzero(places % size == 0)
+        order = np.argsort(turns[starts], kind="stable")
         ends = np.append(starts[1:], len(rows))
         return cls(source, options, batch, rows, starts[order], ends[order], queues[starts[order]])
 
     def series(self, threads: int, stop_at: float, at_least: int) -> CallSeries:
         lanes = self.queues.tolist() if self.options.orderly and threads > 1 else None
         numbers = range(len(self.starts))
+        turns = self.source.turns
+        keyed = None if turns is None else turns.calls(self.keys, self.queues, self.ends - self.starts)
         if not self.source.rates:
-            return CallSeries(self.bind, numbers, threads, lanes, stop_at, at_least)
+            return CallSeries(self.bind, numbers, threads, lanes, stop_at, at_least, keyed=keyed)
         # Only the first call is forced, because each further one would prolong the series by its wait.
-        return CallSeries(self.bind, numbers, threads, lanes, stop_at, min(at_least, 1), self._try_start)
+        return CallSeries(
+            self.bind, numbers, threads, lanes, stop_at, min(at_least, 1), self._try_start, keyed
+        )
+
+    @cached_property
+    def keys(self) -> np.ndarray:
+        """The key of each call, if keys take turns."""
+        return np.asarray(self.batch.column(KEY).to_numpy()[self.rows[self.starts]])
+
+    def started(self, results: CallResults) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+        """Return the arguments of `KeyPace.note` for the calls that have started."""
+        has_started = results.states != NOT_CALLED
+        start_ms = results.start_ms[has_started]
+        starts = np.where(
+            start_ms > 0, start_ms / 1_000, time.time()
+        )  # a call notes its time just after it starts
+        return self.keys[has_started], starts, (self.ends - self.starts)[has_started]
 
     def _try_start(self, number: int) -> float:
-        rates = self.source.rates
-        return rates[self.queues[number] % len(rates)].try_start(int(self.ends[number] - self.starts[number]))
+        rates, lanes = self.source.rates, self.queues if self.source.turns is None else self.keys
+        return rates[lanes[number] % len(rates)].try_start(int(self.ends[number] - self.starts[number]))
 
     def rows_of(self, is_chosen: np.ndarray) -> np.ndarray:
-        """Return the rows of the calls that a mask selects, by queue and offset."""
+        """Return the rows of the calls that a mask selects, in the order of `rows`."""
         return self.rows[self.per_row(is_chosen)]
 
     def per_row(self, per_call: np.ndarray) -> np.ndarray:
@@ -150,7 +180,7 @@ class CallPlan:
         call = listener_call(
             listener, runner, self.source.group, self.options, messages_of, self.stops_if_invalid
         )
-        if self.options.is_traced:
+        if self.options.is_traced or self.source.turns is not None:
             call = runner.noting_starts(call)
         if not self.options.orderly:
             return call

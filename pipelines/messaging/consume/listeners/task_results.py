@@ -26,7 +26,6 @@ from commitlake.pipelines.messaging.consume.batch_outcome import (
     NO_TIMES,
     BatchOutcome,
     StagedFailures,
-    first_positions,
 )
 from commitlake.pipelines.messaging.consume.fetching.batches import POSITIONS, FetchBatch
 from commitlake.pipelines.storage.log.backlog import FEW_COPIES
@@ -56,7 +55,7 @@ TaskWork = Callable[[Iterable[pa.RecordBatch]], Iterable[BatchOutcome]]
 
 def is_large(batch: FetchBatch) -> bool:
     """Return whether a batch may have more failures than should pass through the driver."""
-    return sum(each.messages for each in batch.ranges) > FEW_COPIES
+    return batch.entries > FEW_COPIES
 
 
 class BatchStaging:
@@ -191,7 +190,6 @@ def _total(parts: Sequence[BatchOutcome], returned: pa.Table, staged: StagedFail
     return replace(
         total,
         failed=pa.concat_tables([total.failed, returned]).combine_chunks(),
-        pending=first_positions(total.pending) if total.pending.num_rows else total.pending,
         task_seconds=[sum(total.task_seconds)] if parts else [],
         repeated_tasks=int(task is not None and task.attemptNumber() > 0),
         staged=staged,

@@ -11,7 +11,9 @@ from commitlake.pipelines.messaging.consume.options import ClientOptions
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.queues.assignment import assign_queues
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection
+from commitlake.pipelines.reading.query.key_positions import read_key_positions
 from commitlake.pipelines.reading.query.queues import read_queues
+from commitlake.pipelines.storage.encodings.key_positions import KeyPositions, ReadQueue
 from commitlake.pipelines.storage.encodings.lease_names import LeasedQueue, instances_in
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.leases import Locks
@@ -65,11 +67,13 @@ class AbsentClients:
     def _lags(
         self, snapshot: Snapshot, selection: Selection, name: str, others: Locks
     ) -> Iterator[tuple[tuple[Queue, int], int]]:
-        """Yield each of a client's queues that has unread messages and no lease, with its offset, and their number."""
+        """Yield each of a client's queues that has unread messages and no lease, with its progress, and their number."""
         offsets = read_offsets(snapshot, selection.subscription.group, origin=selection.origin)
+        keys = read_key_positions(snapshot, selection.subscription.group)
         for queues in assign_queues(snapshot, replace(self._client, client_id=name), selection):
             for queue, bounds in read_queues(snapshot, queues).items():
-                offset = offsets.get(queue, Offset(0)).next_offset
-                lease = LeasedQueue(*queue, origin=selection.origin_in(queue[0])).lock_name
-                if (lag := bounds.max_offset - max(offset, bounds.min_offset)) > 0 and lease not in others:
-                    yield (queue, offset), lag
+                origin, offset = selection.origin_in(queue[0]), offsets.get(queue, Offset(0)).next_offset
+                read = keys.get(ReadQueue(*queue, origin=origin or ""), KeyPositions(offset))
+                lag = bounds.max_offset - max(read.front, bounds.min_offset) + read.waiting
+                if lag > 0 and LeasedQueue(*queue, origin=origin).lock_name not in others:
+                    yield (queue, read.front - read.waiting), lag

@@ -1,7 +1,7 @@
 """Determine where a client resumes each of its queues, and how far it can read."""
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import plural
@@ -17,6 +17,7 @@ from commitlake.pipelines.messaging.consume.subscriptions.stored import Selectio
 from commitlake.pipelines.reading.query.holds import read_hold_end_ms
 from commitlake.pipelines.reading.query.queues import QueueState, can_read_ahead, read_queues
 from commitlake.pipelines.reading.query.replicas import expect_follows
+from commitlake.pipelines.storage.encodings.key_positions import KeyPositions
 from commitlake.pipelines.storage.encodings.lease_names import LeasedQueue
 from commitlake.pipelines.storage.encodings.retry_positions import RetryPositions
 from commitlake.pipelines.storage.encodings.waits import Waits
@@ -41,6 +42,7 @@ class ConsumerPosition:
         committed: The committed offsets of the queues that have one.
         in_flight: The messages that block the group's queues. Unless the group is orderly, only its holds.
         is_ahead: Whether the ends include messages that await dispatch.
+        keys: For the queues that `fair_by` has read beyond their start, what is left there. See `OffsetTracker.start`.
     """
 
     snapshot: Snapshot
@@ -50,6 +52,10 @@ class ConsumerPosition:
     committed: Mapping[Queue, Offset]
     in_flight: Mapping[Queue, Waits]
     is_ahead: bool = False
+    keys: Mapping[Queue, KeyPositions] = field(default_factory=dict)
+
+    def generation_of(self, queue: Queue) -> int:
+        return self.committed.get(queue, Offset(0)).generation
 
     @property
     def unread(self) -> list[Queue]:

@@ -7,7 +7,7 @@ import math
 import sys
 import threading
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 
 from commitlake.pipelines.formatting import plural
@@ -34,7 +34,9 @@ from commitlake.pipelines.messaging.consume.offsets.start import queues_started_
 from commitlake.pipelines.messaging.consume.offsets.truncations import KnownTruncations
 from commitlake.pipelines.messaging.consume.options import From
 from commitlake.pipelines.messaging.consume.queues import Queue
+from commitlake.pipelines.reading.query.key_positions import read_key_positions
 from commitlake.pipelines.reading.query.queues import read_queues
+from commitlake.pipelines.storage.encodings.key_positions import KeyPositions, ReadQueue
 from commitlake.pipelines.storage.encodings.waits import Wait, Waits
 from commitlake.pipelines.storage.metadata.groups import read_groups
 from commitlake.pipelines.storage.store.commit import commit
@@ -53,6 +55,7 @@ class OffsetTracker:
     Attributes:
         lock: Guards the offsets that are deferred and expected.
         finished: The calls that have ended above the offsets.
+        complete: Adds the keys' positions to the requests of a commit, if the reader cannot afford that for each request.
     """
 
     def __init__(
@@ -82,6 +85,7 @@ class OffsetTracker:
         self._is_copy_stale = False
         self._copied_at = -math.inf
         self.finished = self._nothing_finished()
+        self.complete: Callable[[Snapshot, Sequence[OffsetAdvance]], Sequence[OffsetAdvance]] | None = None
 
     @property
     def has_due_commit(self) -> bool:
@@ -120,10 +124,27 @@ class OffsetTracker:
             committed = self._read(snapshot)
         return self.client.locate(snapshot, committed, self._context.now_ms)
 
-    def start(self, queues: Sequence[Queue]) -> ConsumerPosition:
+    def start(self, queues: Sequence[Queue], may_have_keys: bool = False) -> ConsumerPosition:
         """Prepare to consume: determine where each queue resumes, and warn about offsets that are out of range."""
         with self.lock:
-            return self._start(queues)
+            position = self._start(queues)
+            return (
+                replace(position, keys=self._keys_at(position))
+                if may_have_keys and self.follows_store
+                else position
+            )
+
+    def read_queue(self, queue: Queue) -> ReadQueue:
+        return ReadQueue(*queue, self._client_id, self.client.selection.origin_in(queue[0]) or "")
+
+    def _keys_at(self, position: ConsumerPosition) -> dict[Queue, KeyPositions]:
+        stored, found = read_key_positions(position.snapshot, self._group), {}
+        for queue, start in position.starts.items():
+            deferred = self._deferred.get(queue)
+            keys = (deferred and deferred.keys) or stored.get(self.read_queue(queue))
+            if keys is not None and start < keys.front:
+                found[queue] = keys.within(start, keys.front)
+        return found
 
     def _start(self, queues: Sequence[Queue]) -> ConsumerPosition:
         options = self.client.start
@@ -241,6 +262,7 @@ class OffsetTracker:
         if not self._may_commit(snapshot):
             return Plan(result={"reset": [], "taken": [], "recorded": {}})
         read_with = self.client.selection.subscription
+        advances = advances if self.complete is None else self.complete(snapshot, advances)
         return plan_commit(snapshot, self._group, self._client_id, advances, self._context.now_ms, read_with)
 
     def _rebased(self, advances: Sequence[OffsetAdvance]) -> list[OffsetAdvance]:

@@ -144,6 +144,10 @@ class QueueBuffer:
     def size_bytes(self) -> int:
         return self._waiting_bytes + sum(size for _, size in self._taken.values())
 
+    def continues(self, stored: QueueBuffer) -> bool:
+        """Return whether the buffer has settled exactly what a new one finds in the store."""
+        return self.settled_to == stored.settled_to
+
     def room(self, limits: BufferLimits, entries_per_message: float = 1) -> int:
         """Return how many queue entries a pull may add. A filter selects one message per `entries_per_message`."""
         if self.is_blocked or self.size_bytes > limits.size_bytes // 2:
@@ -289,6 +293,12 @@ class QueueBuffer:
     def _count(self, rows: pa.RecordBatch, sign: int) -> None:
         self.waiting_messages += sign * rows.num_rows
         self._waiting_bytes += sign * _size_bytes(rows)
+
+
+def joined_rows(parts: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
+    """Copy rows into one batch. A column's nullability and width depend on how its pull has read the files."""
+    tables = [pa.Table.from_batches([each]) for each in parts]
+    return pa.concat_batches(pa.concat_tables(tables, promote_options="permissive").to_batches())
 
 
 def _offsets(rows: pa.RecordBatch) -> np.ndarray:

@@ -3,7 +3,7 @@
 import math
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -23,11 +23,13 @@ from commitlake.pipelines.messaging.consume.fetching.batches import (
     POSITIONS,
     BacklogMap,
     Extent,
+    FetchBatch,
     QueueRange,
     fetch_batch,
     next_ranges,
 )
 from commitlake.pipelines.messaging.consume.fetching.tail import PulledRange
+from commitlake.pipelines.messaging.consume.keys.turns import KEY
 from commitlake.pipelines.messaging.consume.listeners.batch_job import message_rows
 from commitlake.pipelines.messaging.consume.offsets.committed import Offset, read_offsets, tries_of
 from commitlake.pipelines.messaging.consume.offsets.position import ClientQueues
@@ -45,6 +47,7 @@ from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscrip
 from commitlake.pipelines.messaging.consume.tracing import trace_deliveries
 from commitlake.pipelines.reading.filter.class_filters import ClassFilter
 from commitlake.pipelines.reading.query.holds import is_paused_or_held
+from commitlake.pipelines.reading.query.key_positions import fair_key
 from commitlake.pipelines.storage.log.redactions import after_redactions, last_redaction
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
@@ -120,6 +123,11 @@ class BufferedReader(ClientReader):
         live = {each.queue for each in self._pool.queues().values() if each in self._bases}
         return {queue: start for queue, start in self._position.starts.items() if queue not in live}
 
+    @property
+    def has_unsent(self) -> bool:
+        """Whether a send-back would make room for a pull."""
+        return False
+
     def wants_more(self) -> bool:
         """Return whether a pull is due."""
         return self._pool.wants_pull(self._buffer_ends())
@@ -137,18 +145,26 @@ class BufferedReader(ClientReader):
             if queue in called:
                 called[queue] = np.union1d(called[queue], finished[finished >= starts[queue]])
         max_bytes = min(MAX_PULL_BYTES, limits.size_bytes // 2 * len(starts))
-        entries = min(pacing.MAX_ENTRIES, max(int(0.9 * max_bytes / max(self._bytes_per_entry, 1)), 1))
+        entries = self._entries_in(max_bytes)
         found = self._read_tail(next_ranges(starts, ends, self._generations, entries), max_bytes, called)
         if found is None and (found := self._read_log(starts, ends, entries, max_bytes, called)) is None:
             return False
         pulls = {
             self.queues[each.queue]: self._pulled(each, vacancies[each.queue], found[each]) for each in found
         }
-        for added in self._pool.add(pulls):
-            if added.rows is not None:
-                self._run.taken_messages += added.rows.num_rows
-                self._run.taken_bytes += pc.sum(added.rows.column("size_bytes")).as_py()
+        self._count_taken(each.rows for each in self._pool.add(pulls) if each.rows is not None)
         return True
+
+    def close(self) -> None:
+        """Wait for any work that the reader has begun in another thread."""
+
+    def _entries_in(self, max_bytes: int) -> int:
+        return min(pacing.MAX_ENTRIES, max(int(0.9 * max_bytes / max(self._bytes_per_entry, 1)), 1))
+
+    def _count_taken(self, added: Iterable[pa.RecordBatch]) -> None:
+        for rows in added:
+            self._run.taken_messages += rows.num_rows
+            self._run.taken_bytes += pc.sum(rows.column("size_bytes")).as_py()
 
     def settle(self, next_in_seconds: float = math.inf) -> None:
         """See `PushDelivery.settle`. A failed send-back holds its queues until a later settlement, or else raises."""
@@ -178,7 +194,7 @@ class BufferedReader(ClientReader):
             QueueRange(each.queue.queue, each.start, each.end, self._bases[each.queue].stored.generation)
             for each in settlements
         ]
-        outcome = _outcome_of([each.progress for each in settlements])
+        outcome = outcome_of([each.progress for each in settlements])
         try:
             self._offsets.truncations.expect_no_other(run.context.store.snapshot(), run.group.group)
             try:
@@ -248,6 +264,7 @@ class BufferedReader(ClientReader):
             run.tail is None
             or not self._position.is_ahead
             or self._class_filter is not None
+            or self._leftovers is not None
             or run.options.newest_only
             or run.remaining() != (None, None)
             or any(len(each) for each in called.values())
@@ -279,14 +296,20 @@ class BufferedReader(ClientReader):
         if (batch := self._fetch(starts, ends, entries, max_bytes, called)) is None:
             return None
         self._bytes_per_entry = batch.size_bytes / sum(each.messages for each in batch.ranges)
+        return self._collect(batch)[1]
+
+    def _collect(self, batch: FetchBatch) -> tuple[FetchBatch, dict[QueueRange, PulledRange]]:
+        """Apply the class filter, which may shorten the batch's ranges, and collect the messages."""
         if self._class_filter is None and batch.size_bytes >= 2 * _TASK_BYTES:
             cores = self._run.context.spark.sparkContext.defaultParallelism
             batch = batch.in_tasks(min(batch.size_bytes // _TASK_BYTES, cores))
         batch = self._filtered(batch)
         topic = self._selection.subscription.topic
         keys = [key_hash("stored_properties", topic)] if self._run.options.newest_only else []
+        if (fair_by := self._run.options.fair_by) is not None:
+            keys.append(fair_key(fair_by, "stored_properties").alias(KEY))
         rows = _by_queue(message_rows(batch).select("*", *keys).toArrow())  # at most `max_bytes` of records
-        return {
+        return batch, {
             each: PulledRange(
                 rows.get(index), batch.already.filter(pc.field("queue") == index)["queue_offset"].to_numpy()
             )
@@ -323,27 +346,31 @@ class BufferedReader(ClientReader):
     def _attach(self, queue: Queue, basis: _Basis) -> None:
         locks, name = self._run.locks, self._lock_name(queue)
         held_until = (lambda: math.inf) if locks is None else partial(locks.held_until, name, basis.lease)
-        buffer = QueueBuffer(self._position.starts[queue])
         attached = self._pool.attach(
             BufferedQueue(
                 name,
                 queue,
-                buffer,
+                self._new_buffer(queue),
                 self._selection.retry_topics,
                 held_until,
                 self._ends[queue],
                 basis.stored.generation,
+                urgency=self._urgency.get(queue),
             )
         )
         self.queues[queue] = attached
         self._bases[attached] = basis
+
+    def _new_buffer(self, queue: Queue) -> QueueBuffer:
+        return QueueBuffer(self._position.starts[queue])
 
     def _buffer_ends(self) -> dict[BufferedQueue, int]:
         return {each: self._ends[queue] for queue, each in self.queues.items()}
 
     def _pulled(self, span: QueueRange, vacancy: Vacancy, found: PulledRange) -> Pulled:
         entries_per_message = None
-        if not self._selection.is_all or span.queue in self._shared or self._run.skips.has_any:
+        has_gaps = span.queue in self._shared or span.queue in self._position.keys or self._run.skips.has_any
+        if has_gaps or not self._selection.is_all:
             messages = 0 if found.rows is None else found.rows.num_rows
             entries_per_message = max(span.messages / max(messages, _MIN_SAMPLE), 1)
         already = np.setdiff1d(found.already, vacancy.called)
@@ -390,7 +417,7 @@ def _by_queue(rows: pa.Table) -> dict[int, pa.RecordBatch]:
     }
 
 
-def _outcome_of(queues: Sequence[Progress]) -> BatchOutcome:
+def outcome_of(queues: Sequence[Progress]) -> BatchOutcome:
     offsets = [np.concatenate([np.empty(0, np.int64), *each.delivered]) for each in queues]
     indexes = np.repeat(np.arange(len(queues)), [len(each) for each in offsets])
     failed = [row | {"queue": index} for index, each in enumerate(queues) for row in each.failed]

@@ -14,9 +14,11 @@ from commitlake.pipelines.engine.plugins.journal import NOT_CALLED, RUNNING
 from commitlake.pipelines.engine.plugins.supervisor import ChildProcess
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume.client_reader import invalid_result
+from commitlake.pipelines.messaging.consume.keys.turns import TURN
 from commitlake.pipelines.messaging.consume.listeners.calls import bind_refusal
 from commitlake.pipelines.messaging.consume.listeners.finished_calls import FinishedCalls
 from commitlake.pipelines.messaging.consume.listeners.plan import CallPlan, MessageSource
+from commitlake.pipelines.messaging.consume.push.buffer import joined_rows
 from commitlake.pipelines.messaging.consume.push.pool import MessagePool
 from commitlake.pipelines.messaging.consume.push.suspects import is_fatal
 from commitlake.pipelines.messaging.consume.push.work import Chunk, ChunkReport
@@ -48,6 +50,7 @@ class ChunkCalls:
             pool.settings.max_unpacked_bytes,
             {index: each.tries for index, each in enumerate(chunk.queues) if each.tries},
             () if pool.rate is None else (pool.rate,),
+            chunk.turns,
         )
         size, threads = (1, 1) if chunk.are_suspects else (options.batch_size, options.threads)
         self._plan = CallPlan.of(source, options, batch, np.arange(batch.num_rows), size)
@@ -78,7 +81,8 @@ class ChunkCalls:
         self._watch(np.flatnonzero(is_running).tolist())
         is_finished = self._is_pending & ~is_running & ~is_uncalled
         is_returned = self._is_pending & is_uncalled & run.is_closed
-        if not (is_finished.any() or is_returned.any() or run.has_ended):
+        is_closing = run.is_closed and self.chunk.is_open
+        if not (is_finished.any() or is_returned.any() or run.has_ended or is_closing):
             return
         self._is_pending &= ~(is_finished | is_returned)
         finished = FinishedCalls.of(self._plan, results, is_finished)
@@ -97,6 +101,8 @@ class ChunkCalls:
             failure=None if outcome.invalid_result is None else invalid_result(outcome.invalid_result),
             has_ended=run.has_ended,
             times={index: outcome.times[mask] for index, mask in masks.items() if len(outcome.times)},
+            is_closed=run.is_closed,
+            started=self._plan.started(results) if is_closing and self.chunk.turns is not None else None,
         )
         self._pool.report(self.chunk, report)
         if report.finished:
@@ -118,7 +124,8 @@ class ChunkCalls:
         return partial(bind_refusal, f"the whole job was killed during its call, {plural(deaths, 'time')}")
 
     def _by_queue(self, rows: np.ndarray) -> dict[int, pa.RecordBatch]:
-        batch = self._plan.batch.drop_columns("queue")
+        batch, rows = self._plan.batch, np.sort(rows)
+        batch = batch.drop_columns([name for name in ("queue", TURN) if name in batch.column_names])
         indexes = self._plan.batch.column("queue").to_numpy()[rows]
         return {index: batch.take(rows[indexes == index]) for index in np.unique(indexes).tolist()}
 
@@ -136,7 +143,7 @@ def _joined(chunk: Chunk) -> pa.RecordBatch:
     """Copy a chunk's rows into one batch, sorted by offset within each queue. The new column `queue` indexes the chunk's."""
     counts = [sum(part.num_rows for part in parts) for parts in chunk.parts]
     # Even a single part is copied, because pickling a slice would send the whole pull.
-    batch = pa.concat_batches([part for parts in chunk.parts for part in parts])
+    batch = joined_rows([part for parts in chunk.parts for part in parts])
     chunk.parts = []
     indexes = np.repeat(np.arange(len(counts), dtype=np.int32), counts)
     batch = batch.append_column("queue", pa.array(indexes))

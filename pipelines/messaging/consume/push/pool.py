@@ -20,6 +20,7 @@ from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.flow import Flow, callers_for, first_in_line
 from commitlake.pipelines.messaging.consume.listeners.finished_calls import MAX_ERROR_CHARS, error_chars
+from commitlake.pipelines.messaging.consume.priorities import outranked
 from commitlake.pipelines.messaging.consume.push.buffer import BufferLimits, CallSpeed
 from commitlake.pipelines.messaging.consume.push.call_gate import GATE
 from commitlake.pipelines.messaging.consume.push.key_order import await_same_keys, share_keys
@@ -68,6 +69,11 @@ class MessagePool:
         self._flow = Flow()
         self._rate: RateLimit | None = None
         self._is_held = False
+
+    @property
+    def lock(self) -> threading.Condition:
+        """Makes several calls atomic together."""
+        return self._lock
 
     @property
     def settings(self) -> CallSettings:
@@ -175,6 +181,10 @@ class MessagePool:
             self._is_held = True
             self._recall()
 
+    def hold_for_listener(self) -> None:
+        """Apply a RetryLater that a chunk has reported."""
+        self.hold()
+
     def control_flow(self, flow: Flow, rate: RateLimit | None) -> None:
         """Apply the hold and the rate of a new poll. A hold that is not settled yet stays in effect."""
         with self._lock:
@@ -209,12 +219,13 @@ class MessagePool:
         """Add a queue. If the pool's queue of that name is settled up to the same offset, update and return that one."""
         with self._lock:
             earlier = self._queues.get(new.name)
-            if earlier is not None and earlier.buffer.settled_to != new.buffer.settled_to:
+            if earlier is not None and not earlier.buffer.continues(new.buffer):
                 self.discard(earlier)
             queue = self._queues.setdefault(new.name, new)
             queue.retry_topics = new.retry_topics
             queue.held_until = new.held_until
             queue.end = new.end
+            queue.urgency = new.urgency
             return queue
 
     def begin_poll(self, queues: Collection[BufferedQueue], settings: CallSettings) -> tuple[int, int]:
@@ -295,7 +306,7 @@ class MessagePool:
         """Return whether a pull up to these offsets is worth its fixed cost: all messages fit, or half of a full buffer."""
         with self._lock:
             limits = self._limits()
-            for queue, end in ends.items():
+            for queue, end in self._most_urgent(ends).items():
                 buffer, entries = queue.buffer, queue.entries_per_message
                 wanted = min(min(end, buffer.pull_limit) - buffer.pulled_to, limits.messages // 2 * entries)
                 if self._has(queue) and 0 < wanted <= buffer.room(limits, entries):
@@ -311,7 +322,7 @@ class MessagePool:
         """Return the room of the buffers that have some below these offsets, and the limits of one buffer."""
         with self._lock:
             limits, found = self._limits(), {}
-            for each, end in ends.items():
+            for each, end in self._most_urgent(ends).items():
                 buffer, start = each.buffer, each.buffer.pulled_to
                 end = min(end, start + buffer.room(limits, each.entries_per_message))
                 if self._has(each) and start < end:
@@ -338,6 +349,10 @@ class MessagePool:
                     queue.tries = each.tries
                     queue.entries_per_message = each.entries_per_message or queue.entries_per_message
                     added.append(each)
+            if waiting := self._outranked(queue for queue, each in pulls.items() if each.rows is not None):
+                for chunk in self._chunks:
+                    if any(each.queue in waiting for each in chunk.queues):
+                        chunk.stop()
             self.notify()
             return added
 
@@ -457,6 +472,7 @@ class MessagePool:
         messages = sum(map(len, report.finished.values()))
         with self._lock:
             self._error_chars += error_chars(report.failed)
+            chunk.is_open = not report.is_closed
             for index, offsets in report.finished.items():
                 queue, failed = chunk.queues[index], [row for row in report.failed if row["queue"] == index]
                 queue.buffer.finish(chunk, offsets, failed, report.times.get(index))
@@ -472,7 +488,7 @@ class MessagePool:
             if report.failure is not None:
                 self.halt(report.failure)
             if _has_hold(report.failed):
-                self.hold()
+                self.hold_for_listener()
                 self._ask_for_poll()  # which stores the hold
             self._note_calls(messages, report.seconds)
             self.notify()
@@ -538,6 +554,13 @@ class MessagePool:
         if now >= min(self._calls_until, self.last_start) or self.is_clogged or self._is_held:
             return
         busy, queues = {each.name for each in self._in_use()}, [*self._queues.values()]
+        if self._urgency():
+            with_calls = [
+                *(each for chunk in self._chunks if chunk.is_open for each in chunk.queues),
+                *(each for each in queues if self._has_calls(each, now)),
+            ]
+            waiting = self._outranked(with_calls)
+            queues = [each for each in queues if each.queue not in waiting]
         if held_last := self._flow.held_last:
             queues = [
                 each
@@ -547,14 +570,32 @@ class MessagePool:
             first = first_in_line([each.queue for each in queues], held_last)
             queues = [each for each in queues if each.queue in first]
         for each in queues:
-            if (
-                each.buffer.waiting_messages
-                and not (self._settings.options.is_serial and each.name in busy)
-                and now < each.held_until()
-                and not each.is_stopped(self._settings.options)
-                and each.buffer.waiting_below(each.limit(self.is_winding_down))
-            ):
+            if self._has_calls(each, now) and not (self._settings.options.is_serial and each.name in busy):
                 yield each
+
+    def _has_calls(self, queue: BufferedQueue, now: float) -> bool:
+        return bool(
+            queue.buffer.waiting_messages
+            and now < queue.held_until()
+            and not queue.is_stopped(self._settings.options)
+            and queue.buffer.waiting_below(queue.limit(self.is_winding_down))
+        )
+
+    def _urgency(self) -> dict[Queue, int]:
+        return {each.queue: each.urgency for each in self._queues.values() if each.urgency is not None}
+
+    def _outranked(self, with_work: Iterable[BufferedQueue]) -> set[Queue]:
+        urgency = self._urgency()
+        return outranked(urgency, [each.queue for each in with_work], urgency) if urgency else set()
+
+    def _most_urgent(self, ends: Mapping[BufferedQueue, int]) -> dict[BufferedQueue, int]:
+        """Leave out the queues that must not be pulled while a more urgent one has more to pull."""
+        waiting = self._outranked(
+            each
+            for each, end in ends.items()
+            if each.buffer.pulled_to < min(end, each.buffer.pull_limit) and not each.buffer.is_blocked
+        )
+        return {each: end for each, end in ends.items() if each.queue not in waiting}
 
     def _note_calls(self, messages: int, seconds: float) -> None:
         """Learn the listener's pace from calls that have ended, and ask for a pull if they have made room."""

@@ -28,6 +28,8 @@ from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.options import CallOptions, RunLimits
 from commitlake.pipelines.messaging.consume.push.buffered_reader import BufferedReader
 from commitlake.pipelines.messaging.consume.push.death_watch import DeathWatch
+from commitlake.pipelines.messaging.consume.push.keyed_pool import KeyedPool
+from commitlake.pipelines.messaging.consume.push.keyed_reader import KeyedReader
 from commitlake.pipelines.messaging.consume.push.listener import NamedListener, bind_hook
 from commitlake.pipelines.messaging.consume.push.pool import MessagePool
 from commitlake.pipelines.messaging.consume.push.processes import GroupProcesses, Launcher
@@ -113,6 +115,8 @@ class PushDelivery(Delivery):
             return None
         cores = min(spark.sparkContext.defaultParallelism, os.cpu_count() or 1)
         pool = MessagePool(settings, lambda: schedule.stopped_at)
+        if options.fair_by is not None:
+            pool = KeyedPool(settings, lambda: schedule.stopped_at, lambda: context.now_ms)
         watch = DeathWatch(context, arguments.group, pool)
         processes = GroupProcesses(pool, tally, launcher, process, facts, cores, context.warn, watch.record)
         return cls(context, arguments.group, processes, watch, schedule)
@@ -157,6 +161,8 @@ class PushDelivery(Delivery):
             self._pool.halt(failure)
 
     def forget(self) -> None:
+        for reader in self._readers:
+            reader.close()
         self._readers = []
         self._stop_error = None
         self._pool.discard_others(())
@@ -197,9 +203,7 @@ class PushDelivery(Delivery):
         pool.control_flow(run.flow, None if rate is None else RateLimit(rate, self._rate_file, is_file=True))
         try:
             readers = [
-                BufferedReader(
-                    run, each, class_filters.get(each.client.selection.subscription), pool, self._readers
-                )
+                self._reader(run, each, class_filters.get(each.client.selection.subscription))
                 for each in trackers
             ]
         except BaseException:
@@ -248,6 +252,15 @@ class PushDelivery(Delivery):
         self.kill()
         self._watch.close()
         self._processes.close()
+        for reader in self._readers:
+            reader.close()
+
+    def _reader(
+        self, run: ConsumerRun, offsets: OffsetTracker, class_filter: ClassFilter | None
+    ) -> BufferedReader:
+        if isinstance(self._pool, KeyedPool):
+            return KeyedReader(run, offsets, class_filter, self._pool, self._readers)
+        return BufferedReader(run, offsets, class_filter, self._pool, self._readers)
 
     def _drop_skippable(self, snapshot: Snapshot) -> None:
         """Rewind a queue's buffer if one of its messages may be cancelled, too old or replaced by now."""
@@ -302,7 +315,12 @@ class PushDelivery(Delivery):
                 run.taken_messages -= messages
                 run.taken_bytes -= size_bytes
                 pulling = list(self._readers)
+            if any(each.must_yield(self._context.store.snapshot()) for each in pulling):
+                break
             if not any(each.wants_more() for each in pulling):
+                if run.poll.is_last_poll and not is_busy and any(each.has_unsent for each in pulling):
+                    self.settle()
+                    continue
                 # Calls continue after the poll, which ends in time for the next cycle's messages.
                 left = pulled_at + run.poll.next_in_seconds / 2 - time.monotonic()
                 if left <= 0 or not (is_busy or pool.is_clogged):
@@ -310,7 +328,10 @@ class PushDelivery(Delivery):
                 if not pool.is_clogged:
                     pool.wait_for_change(seen, min(left, WATCH_SECONDS))
             if time.monotonic() - settled_at >= max(pacing.COMMIT_SECONDS, WATCH_SECONDS) or pool.is_clogged:
-                self.settle(run.poll.next_in_seconds)
+                # Keys that fail must not stop the pulls of the others, even in a run's only poll.
+                self.settle(
+                    min(run.poll.next_in_seconds, pacing.COMMIT_SECONDS if run.options.fair_by else math.inf)
+                )
                 settled_at = time.monotonic()
         self._expect_not_killed()
 

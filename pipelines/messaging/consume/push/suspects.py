@@ -10,6 +10,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
+import numpy as np
+
 from commitlake.pipelines.errors import Command, StoreError
 from commitlake.pipelines.messaging.consume.queues import Queue
 
@@ -80,6 +82,11 @@ class Suspects:
 
     ranges: tuple[CalledRange, ...] = ()
     deaths: Mapping[int, int] = field(default_factory=dict)
+
+    def cover(self, offsets: np.ndarray) -> np.ndarray:
+        """Return which offsets are suspect."""
+        starts, ends = (np.sort([each[side] for each in self.ranges]) for side in (1, 2))
+        return np.asarray(np.searchsorted(starts, offsets, "right") > np.searchsorted(ends, offsets, "right"))
 
     def first_from(self, offset: int) -> int:
         """Return the lowest suspect offset at or after an offset, or sys.maxsize."""

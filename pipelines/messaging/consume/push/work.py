@@ -13,6 +13,7 @@ import pyarrow as pa
 from commitlake.pipelines.engine.plugins.call_runner import Bind
 from commitlake.pipelines.engine.plugins.journal import Journal
 from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.messaging.consume.keys.turns import KEY, TurnSource
 from commitlake.pipelines.messaging.consume.options import CallOptions
 from commitlake.pipelines.messaging.consume.push.buffer import Progress, QueueBuffer
 from commitlake.pipelines.messaging.consume.push.suspects import MAX_DEATHS, CalledRange, Suspects
@@ -21,7 +22,7 @@ from commitlake.pipelines.messaging.consume.skipping.clearance import Clearance
 
 # Calls of the user's hook: what binds them, and their numbers.
 HookCalls = tuple[Bind, range]
-_IDENTITY = ("physical_offset", "origin_offset", "key_hash")
+_IDENTITY = ("physical_offset", "origin_offset", "queue_offset", "key_hash", KEY)
 
 
 @dataclass(eq=False)
@@ -39,6 +40,7 @@ class BufferedQueue:
         send_back_error: Why its failed messages could not be sent back. The queue is held until they are.
         clearance: Covers the messages whose calls can still start. None if there is none.
         awaited: With `newest_only`, the chunks that must end first, each with the first offset that shares keys with it.
+        urgency: See `read_urgency`. None in a topic without priorities.
     """
 
     name: Queue
@@ -55,6 +57,7 @@ class BufferedQueue:
     send_back_error: StoreError | None = None
     clearance: Clearance | None = None
     awaited: dict[Chunk, int] = field(default_factory=dict)
+    urgency: int | None = None
 
     @property
     def is_isolated(self) -> bool:
@@ -89,6 +92,8 @@ class Chunk:
         stop_at: No call may start from this `time.monotonic` on.
         alone: The physical offset of its only message, if no other call may run in the whole job.
         is_early: No thread was free for it, so it may end without a call.
+        is_open: One of its calls may yet start.
+        turns: Set if its keys take turns.
     """
 
     options: CallOptions
@@ -103,6 +108,8 @@ class Chunk:
     epochs: list[int] = field(default_factory=list)
     journal: Journal | None = None
     taken_at: float = field(default_factory=time.monotonic)
+    is_open: bool = True
+    turns: TurnSource | None = None
 
     @property
     def demand(self) -> int:
@@ -116,11 +123,18 @@ class Chunk:
 
     def take(self, queue: BufferedQueue, count: int, limit: int, is_alone: bool) -> None:
         """Take up to `count` messages below the offset `limit` from the next of the `queues`."""
-        self.parts.append(queue.buffer.take(self, count, limit))
-        names = [name for name in _IDENTITY if name in self.parts[-1][0].column_names]
-        self.identities.append([rows.select(names) for rows in self.parts[-1]])
+        parts = queue.buffer.take(self, count, limit)
+        self.add(queue, parts, [CalledRange(queue.name, *queue.buffer.span_of(self))], is_alone)
+
+    def add(
+        self, queue: BufferedQueue, parts: list[pa.RecordBatch], ranges: list[CalledRange], is_alone: bool
+    ) -> None:
+        """Add the rows that the chunk has taken from the next of the `queues`."""
+        self.parts.append(parts)
+        names = [name for name in _IDENTITY if name in parts[0].column_names]
+        self.identities.append([rows.select(names) for rows in parts])
         self.epochs.append(queue.buffer.epoch)
-        self.ranges.append(CalledRange(queue.name, *queue.buffer.span_of(self)))
+        self.ranges += ranges
         if is_alone:
             self.alone = self.parts[0][0].column("physical_offset")[0].as_py()
 
@@ -210,6 +224,8 @@ class ChunkReport:
         suspects: The messages that were in a call when their process ended.
         failure: Stops all calls.
         times: For a trace, the times of the `finished` messages. See `BatchOutcome`.
+        is_closed: No further call will start.
+        started: Once a chunk whose keys take turns is closed, the arguments of `KeyPace.note`.
     """
 
     finished: Mapping[int, np.ndarray]
@@ -221,3 +237,5 @@ class ChunkReport:
     failure: StoreError | None
     has_ended: bool
     times: Mapping[int, np.ndarray] = field(default_factory=dict)
+    is_closed: bool = False
+    started: tuple[np.ndarray, np.ndarray, np.ndarray] | None = None

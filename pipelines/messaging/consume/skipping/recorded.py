@@ -6,9 +6,10 @@ import numpy as np
 import pyarrow as pa
 
 from commitlake.pipelines.engine.runtime.row_functions import with_values
+from commitlake.pipelines.storage.encodings.skip_reasons import SkipReason
 from commitlake.pipelines.storage.log.cancelled_origins import rows_among
 from commitlake.pipelines.storage.log.claims import Span, spans_of_offsets
-from commitlake.pipelines.storage.store.row_filter import RowFilter, equal_to
+from commitlake.pipelines.storage.store.row_filter import RowFilter, equal_to, one_of
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import SKIPS
 
@@ -54,4 +55,6 @@ class RecordedSkips:
         )
 
     def _within(self, spans: Sequence[Span]) -> RowFilter:
-        return equal_to(**self._own) & RowFilter({"source_offset": spans})
+        """A `passed` row of the current generation is void, because its reset has not happened."""
+        reasons = one_of("reason", (str(each) for each in SkipReason if each is not SkipReason.PASSED))
+        return equal_to(**self._own) & reasons & RowFilter({"source_offset": spans})

@@ -3,7 +3,7 @@
 import math
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -15,6 +15,7 @@ from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.run import ConsumerRun
 from commitlake.pipelines.messaging.consume.skipping.clearance import MIN_SECONDS, Clearance, last_append
 from commitlake.pipelines.reading.query.holds import is_paused_or_held
+from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.threads import spark_thread_pool
 
 _LOOPBACK = "127.0.0.1"
@@ -31,6 +32,7 @@ class BatchWatch:
         origins: See `Clearance.is_revoked`. Without them, any cancellation in the group ends the batch.
         fetched_at: The `time.monotonic` at which the fetch began.
         must_advance: The last batch was outdated before its first call, so this one's time counts from its first task.
+        must_yield: See `ClientReader.must_yield`.
 
     Attributes:
         is_revoked: One of the messages may have been cancelled.
@@ -43,11 +45,13 @@ class BatchWatch:
         origins: Sequence[pa.RecordBatch] | None,
         fetched_at: float,
         must_advance: bool,
+        must_yield: Callable[[Snapshot], bool] = lambda _: False,
     ) -> None:
         self._run = run
         self._clearance = clearance
         self._origins = origins
         self._must_advance = must_advance
+        self._must_yield = must_yield
         self._too_old_at = clearance.expires_at(run.context.now_ms)
         # `_valid_at` is the last time at which the batch is known to have had no cancelled message.
         self._fetched_at = self._valid_at = fetched_at
@@ -91,6 +95,10 @@ class BatchWatch:
         # Even a poll that must stop makes some calls, so that frequent handovers cannot starve it.
         must_stop = self.was_asked and run.poll.must_stop()
         self._is_stopped |= must_stop or is_paused_or_held(snapshot, run.group.group, run.context.now_ms)
+        # A busy topic must still leave time for calls.
+        self._is_stopped |= began - self._first_asked_at >= pacing.WATCH_SECONDS and self._must_yield(
+            snapshot
+        )
         clearance = self._clearance
         if not self.is_revoked and clearance.may_be_revoked(snapshot, run.group.group):
             self.is_revoked = self._origins is None or clearance.is_revoked(

@@ -15,6 +15,7 @@ from commitlake.pipelines.messaging.consume.options import CallOptions
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.run import ConsumerRun
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Subscription
+from commitlake.pipelines.messaging.consume.tasks.keyed_task_reader import KeptBacklogs, KeyedTaskReader
 from commitlake.pipelines.messaging.consume.tasks.task_reader import TaskReader
 from commitlake.pipelines.reading.filter.class_filters import ClassFilter
 from commitlake.pipelines.storage.store.context import JobContext
@@ -28,6 +29,7 @@ class TaskDelivery(Delivery):
         self._arguments = arguments
         # For each queue of the last poll, the next offset to read. A retry queue has one per topic.
         self._reached: Sequence[tuple[Queue, int]] = ()
+        self._backlogs: KeptBacklogs = {}
 
     @cached_property
     def _listener(self) -> LoadedListener:
@@ -57,7 +59,10 @@ class TaskDelivery(Delivery):
         must_sort = self._arguments.rebalance or run.flow.rate is not None or bool(run.flow.held_last)
         for tracker in trackers:
             class_filter = class_filters.get(tracker.client.selection.subscription)
-            reader = TaskReader(run, tracker, class_filter, batches, must_sort=must_sort)
+            if run.options.fair_by is None:
+                reader = TaskReader(run, tracker, class_filter, batches, must_sort=must_sort)
+            else:
+                reader = KeyedTaskReader(run, tracker, class_filter, batches, self._backlogs)
             reader.read()
             reached += reader.reached.items()
             failure = failure or reader.send_back_error
@@ -71,6 +76,7 @@ class TaskDelivery(Delivery):
 
     def forget(self) -> None:
         self._reached = ()
+        self._backlogs = {}
 
 
 def speculation_warning(setting: str) -> str | None:

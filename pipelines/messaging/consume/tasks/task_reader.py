@@ -16,10 +16,11 @@ from commitlake.pipelines.messaging.consume.client_reader import (
 from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.fetching.batches import FetchBatch, next_ranges
 from commitlake.pipelines.messaging.consume.flow import first_in_line
-from commitlake.pipelines.messaging.consume.listeners.batch_job import BatchJob
+from commitlake.pipelines.messaging.consume.listeners.batch_job import BatchJob, KeyedRows
 from commitlake.pipelines.messaging.consume.listeners.distribution import Distribution, is_unordered
 from commitlake.pipelines.messaging.consume.listeners.task_results import BatchStaging
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
+from commitlake.pipelines.messaging.consume.priorities import outranked
 from commitlake.pipelines.messaging.consume.push.call_gate import GATE
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.run import ConsumerRun
@@ -58,7 +59,7 @@ class TaskReader(ClientReader):
         self._starts = {queue: self._position.starts[queue] for queue in self._owned}
         self._pace = pacing.Pace()
         self._distribution = Distribution.SORTED
-        self._is_held = False
+        self._is_held = self._has_called = False
         self.send_back_error: StoreError | None = None
         # The last batch was outdated before its first call.
         self._was_starved = False
@@ -91,6 +92,8 @@ class TaskReader(ClientReader):
             return False
         # The group may have been paused, or held by another instance, since the poll began.
         snapshot = run.context.store.snapshot()
+        if self._has_called and self.must_yield(snapshot):
+            return False
         run.flow.held_until_ms = read_hold_end_ms(snapshot, run.group.group, run.context.now_ms)
         return run.flow.held_until_ms is None and not is_paused(snapshot, run.group.group)
 
@@ -105,10 +108,10 @@ class TaskReader(ClientReader):
         entries = self._pace.entries(
             run.batch_seconds(), pacing.MIN_DATAFRAME_ENTRIES if is_dataframe else minimum
         )
-        starts = self._starts
-        if held_last := run.flow.held_last:
-            unread = [queue for queue, start in starts.items() if start < self._ends[queue]]
-            starts = {queue: starts[queue] for queue in first_in_line(unread, held_last)}
+        unread = [queue for queue, start in self._starts.items() if start < self._ends[queue]]
+        waiting = outranked(unread, unread, self._urgency)
+        first = first_in_line([queue for queue in unread if queue not in waiting], run.flow.held_last)
+        starts = {queue: self._starts[queue] for queue in first}
         max_bytes = math.inf if is_dataframe else self._pace.max_bytes
         return self._fetch(starts, self._ends, entries, max_bytes, self._offsets.finished.by_queue)
 
@@ -126,7 +129,7 @@ class TaskReader(ClientReader):
         origins = None
         if self._expects_cancellations and not self._delivery.listener.is_dataframe:
             origins = batch.rows.select("origin_offset", "physical_offset").toArrow().to_batches()
-        return BatchWatch(self._run, self._clearance, origins, fetched_at, must_advance=self._was_starved)
+        return BatchWatch(self._run, self._clearance, origins, fetched_at, self._was_starved, self.must_yield)
 
     def _consume(self, batch: FetchBatch, staging: BatchStaging, watch: BatchWatch) -> None:
         run, began = self._run, time.monotonic()
@@ -144,7 +147,9 @@ class TaskReader(ClientReader):
                 staging,
                 watch.watching(),
                 self._distribution,
+                self._keyed_rows(batch),
             )
+        self._has_called = True
         self._was_starved = bool(outcome.pending.num_rows and not outcome.delivered.num_rows)
         if outcome.delivered.num_rows and not (watch.was_asked or self._delivery.listener.is_dataframe):
             self._must_sort = True  # otherwise each wave of tasks would prolong the batch
@@ -155,23 +160,33 @@ class TaskReader(ClientReader):
             if self._pace.is_direct
             else filter_seconds + max(outcome.task_seconds, default=0)
         )
-        next_offsets = outcome.next_offsets(batch.ranges)
-        if not self._was_starved:
-            passed = sum(next_offsets[each.queue] - each.from_offset for each in batch.ranges)
-            self._adapt_pace(max(passed, outcome.delivered.num_rows), seconds, outcome)
         run.flow.note_batch(
             outcome.delivered.num_rows,
             max(outcome.task_seconds, default=0),
             outcome.durations.total_seconds,
             len(outcome.task_seconds) * run.options.batch_size,
         )
-        self._is_held = bool(outcome.held.num_rows)
         run.tally.add_calls(outcome)
-        run.tally.counts.add_filtered(batch, outcome, next_offsets, self._shared)
         run.taken_messages += outcome.delivered.num_rows
         run.taken_bytes += outcome.size_bytes
         if run.trace:
             trace_deliveries(run.context, run.group.group, batch, outcome)
+        self._settle(batch, outcome, seconds)
+        if outcome.invalid_result is not None:
+            self._offsets.flush()
+            raise invalid_result(outcome.invalid_result)
+
+    def _keyed_rows(self, batch: FetchBatch) -> KeyedRows | None:
+        return None
+
+    def _settle(self, batch: FetchBatch, outcome: BatchOutcome, seconds: float) -> None:
+        """Send back a batch's failures, commit its offsets, and size the next batch from the `seconds` that it took."""
+        next_offsets = outcome.next_offsets(batch.ranges)
+        if not self._was_starved:
+            passed = sum(next_offsets[each.queue] - each.from_offset for each in batch.ranges)
+            self._adapt_pace(max(passed, outcome.delivered.num_rows), seconds, outcome)
+        self._is_held = bool(outcome.held.num_rows)
+        self._run.tally.counts.add_filtered(batch, outcome, next_offsets, self._shared)
         held: set[Queue] = set()
         try:
             self._send_back(batch.ranges, outcome)
@@ -187,9 +202,6 @@ class TaskReader(ClientReader):
             self._ends[queue] = next_offsets[queue]
         self._abandon(lost)
         self._distribution = self._next_distribution(has_delivered=bool(outcome.delivered.num_rows))
-        if outcome.invalid_result is not None:
-            self._offsets.flush()
-            raise invalid_result(outcome.invalid_result)
 
     def _adapt_pace(self, entries: int, seconds: float, outcome: BatchOutcome) -> None:
         options, delivered = self._run.options, outcome.delivered.num_rows

@@ -1,0 +1,283 @@
+"""Share the buffered messages of a group with `fair_by` among its processes, so that the keys take turns.
+
+A process has one open chunk at a time, with the next calls of every key. `Turns` starts them as threads and rates allow.
+"""
+
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from itertools import chain
+
+import numpy as np
+import pyarrow as pa
+
+from commitlake.pipelines.engine.plugins.rate_limit import RateLimit
+from commitlake.pipelines.messaging.consume.flow import Flow
+from commitlake.pipelines.messaging.consume.key_reader import MAX_PENDING
+from commitlake.pipelines.messaging.consume.keys.backlog import Capacity, KeyedBacklog
+from commitlake.pipelines.messaging.consume.keys.turns import (
+    KEY,
+    NO_KEYS,
+    TURN,
+    Candidates,
+    TurnSource,
+    choose_turns,
+)
+from commitlake.pipelines.messaging.consume.priorities import urgency_levels
+from commitlake.pipelines.messaging.consume.push.call_gate import GATE
+from commitlake.pipelines.messaging.consume.push.key_order import share_keys
+from commitlake.pipelines.messaging.consume.push.keyed_buffer import KeyedBuffer
+from commitlake.pipelines.messaging.consume.push.pool import MessagePool
+from commitlake.pipelines.messaging.consume.push.portions import (
+    CHUNK_SECONDS,
+    MAX_CHUNK_MESSAGES,
+    MAX_RECORDED_MESSAGES,
+)
+from commitlake.pipelines.messaging.consume.push.suspects import CalledRange
+from commitlake.pipelines.messaging.consume.push.work import (
+    BufferedQueue,
+    CallSettings,
+    Chunk,
+    ChunkReport,
+    ProcessState,
+)
+from commitlake.pipelines.messaging.consume.skipping.clearance import Clearance
+
+# A chunk has at least this many calls per thread, and only those that their key's rate allows within this time.
+_CALLS_PER_THREAD, _RATE_SECONDS = 8, 0.9
+# One key may fill this part of a buffer's bytes.
+_KEY_PART = 0.25
+
+
+def keyed(queue: BufferedQueue) -> KeyedBuffer:
+    assert isinstance(queue.buffer, KeyedBuffer)
+    return queue.buffer
+
+
+class KeyedPool(MessagePool):
+    """A pool of `KeyedBuffer`s. Their backlogs may only be used while `lock` is held."""
+
+    def __init__(
+        self, settings: CallSettings, stopped_at: Callable[[], float], now_ms: Callable[[], int]
+    ) -> None:
+        super().__init__(settings, stopped_at)
+        self._now_ms = now_ms
+
+    def held_keys(self) -> Collection[int]:
+        with self._lock:
+            return self._flow.held_keys(self._now_ms(), *(each.holds for each in self._backlogs()))
+
+    def capacity(self) -> Capacity:
+        with self._lock:
+            most = max(MAX_PENDING // max(len(self._queues), 1), 1)
+            return Capacity(min(self._limits().messages, most), most, self._settings.options.batch_size)
+
+    def control_flow(self, flow: Flow, rate: RateLimit | None) -> None:
+        with self._lock:
+            self._is_held = flow.held_until_ms is not None
+            if self._is_held or rate != self._rate:
+                self._recall()
+            self._flow, self._rate = flow, rate
+            self.obey_holds()
+
+    def obey_holds(self) -> None:
+        """Recall and drop the messages of the held keys."""
+        with self._lock:
+            if held := self.held_keys():
+                for queue in self._queues.values():
+                    keyed(queue).drop_keys(held)
+                for chunk in self._chunks:
+                    if chunk.is_open and np.isin(_column([chunk], KEY), list(held)).any():
+                        chunk.stop()
+
+    def wants_pull(self, ends: Mapping[BufferedQueue, int]) -> bool:
+        with self._lock:
+            held, capacity = self.held_keys(), self.capacity()
+            return any(
+                keyed(each).backlog.is_front_due(end, held, capacity)
+                or keyed(each).backlog.is_behind_due(end, held)
+                or len(self.fetchable(each, end, held, part=0.5))
+                for each, end in ends.items()
+                if self.is_read(each)
+            )
+
+    def is_read(self, queue: BufferedQueue) -> bool:
+        return self._has(queue) and not queue.buffer.is_draining
+
+    def fetchable(self, queue: BufferedQueue, end: int, held: Collection[int], part: float = 1) -> np.ndarray:
+        """Return a queue's unfetched entries for which there is room, of the keys that use at most a part of theirs."""
+        with self._lock:
+            buffer, limit = keyed(queue), self._limits().size_bytes
+            entries = buffer.backlog.unfetched(end, held)
+            if not len(entries) or buffer.size_bytes > limit * part:
+                return entries[:0]
+            return buffer.backlog.within_bytes(entries, limit * _KEY_PART, part)
+
+    def free_bytes(self, queue: BufferedQueue) -> int:
+        with self._lock:
+            return max(self._limits().size_bytes // 2 - queue.buffer.size_bytes // 2, 0)
+
+    def add_fetched(
+        self,
+        fetched: Mapping[BufferedQueue, tuple[pa.RecordBatch | None, np.ndarray, int]],
+        clearance: Clearance,
+    ) -> list[pa.RecordBatch]:
+        """Add each queue's rows, given the offsets that were asked for and the epoch then. Return the added rows."""
+        with self._lock:
+            current = {
+                queue: (rows, asked)
+                for queue, (rows, asked, epoch) in fetched.items()
+                if self._has(queue) and queue.buffer.epoch == epoch
+            }
+            added = [rows for rows, _ in current.values() if rows is not None]
+            if (
+                self._settings.options.newest_only
+            ):  # fetched again, the older messages are found to be replaced
+                for queue in [
+                    each for each in self._queues.values() if share_keys(self._callable(each), added)
+                ]:
+                    self.rewind(queue)
+            for queue, (rows, asked) in current.items():
+                earlier = queue.clearance if queue.buffer.messages else None
+                queue.clearance = clearance if earlier is None else earlier & clearance
+                keyed(queue).add_fetched(rows, asked)
+            if added:
+                self._recall()  # so that the new keys get their turns
+            self.obey_holds()
+            self.notify()
+            return added
+
+    def take(self, process: int, states: Sequence[ProcessState]) -> Chunk | None:
+        with self._lock:
+            options, state = self._settings.options, states[process]
+            running = sum(each.demand for each in state.chunks)
+            queues = list(self._takeable())
+            if (
+                not (queues and state.accepts_more)
+                or any(each.is_open for each in state.chunks)
+                or (running >= options.threads and not state.is_advancing)
+            ):
+                return None
+            buffers = [keyed(each) for each in queues]
+            keys, offsets, physical_offsets = (
+                np.concatenate([each.column(name) for each in buffers])
+                for name in (KEY, "queue_offset", "physical_offset")
+            )
+            indexes = np.repeat(np.arange(len(queues)), [each.waiting_messages for each in buffers])
+            is_eligible = self._eligible(buffers, keys, len(states))
+            levels = urgency_levels([each.queue for each in queues], self._urgency())
+            most = MAX_RECORDED_MESSAGES if self._is_recorded else MAX_CHUNK_MESSAGES
+            least = _CALLS_PER_THREAD * options.threads * options.batch_size
+            count = max(int(min(self._pace(1) * CHUNK_SECONDS, most)), least)
+            is_isolated = np.concatenate(
+                [each.suspects.cover(offsets[indexes == n]) for n, each in enumerate(queues)]
+            )
+            is_suspect = np.concatenate(
+                [np.arange(each.waiting_messages) < each.suspect_count for each in buffers]
+            )
+            # Suspects come first and without others, once the process has no other call.
+            for kind, limit in ((is_isolated, 1), (is_suspect, most), (None, count)):
+                rows = np.flatnonzero(is_eligible if kind is None else is_eligible & kind)
+                waiting = Candidates(keys[rows], indexes[rows], physical_offsets[rows], levels)
+                order, more = choose_turns(
+                    waiting,
+                    self._flow.key_pace,
+                    options.batch_size,
+                    limit,
+                    _RATE_SECONDS,
+                    self._flow.rotate(),
+                )
+                if len(order):
+                    break
+                is_eligible &= True if kind is None else ~kind
+            if kind is is_isolated:
+                GATE.reserve()
+            if not len(order) or (kind is not None and state.chunks):
+                return None
+            chosen = rows[order]
+            turns = {
+                queues[each]: np.flatnonzero(indexes[chosen] == each) for each in np.unique(indexes[chosen])
+            }
+            stop_at = min(self.last_start, *(each.held_until() for each in turns))
+            chunk = Chunk(
+                options, list(turns), kind is not None, stop_at, is_early=running >= options.threads
+            )
+            chunk.turns = TurnSource(
+                [levels[queues.index(each)] for each in turns], self._flow.key_pace, more
+            )
+            if not GATE.enter(chunk, kind is is_isolated):
+                return None
+            for queue, own in turns.items():
+                self._fill(chunk, queue, offsets[chosen[own]], own, is_alone=kind is is_isolated)
+            self._chunks.add(chunk)
+            self.notify()
+            return chunk
+
+    def report(self, chunk: Chunk, report: ChunkReport) -> None:
+        with self._lock:
+            if report.started is not None:
+                self._flow.key_pace.note(*report.started)
+            super().report(chunk, report)
+            if not chunk.is_open:
+                chunk.identities = [
+                    [
+                        rows.filter(np.isin(rows["queue_offset"], keyed(queue).offsets_of(chunk)))
+                        for rows in own
+                    ]
+                    for queue, own in zip(chunk.queues, chunk.identities, strict=True)
+                ]
+            if report.uncalled or report.suspects:
+                self.obey_holds()
+
+    def hold_for_listener(self) -> None:
+        self.obey_holds()
+
+    def _takeable(self) -> Iterator[BufferedQueue]:
+        """No message is overtaken in a way that the positions cannot store, so a consumer that winds down takes none."""
+        now = time.monotonic()
+        if now < self._calls_until and not (self.is_winding_down or self.is_clogged or self._is_held):
+            for each in self._queues.values():
+                if each.buffer.waiting_messages and not each.buffer.is_draining and now < each.held_until():
+                    yield each
+
+    def _eligible(self, buffers: Sequence[KeyedBuffer], keys: np.ndarray, processes: int) -> np.ndarray:
+        """Return which waiting messages need not wait for a chunk that a process has."""
+        options, is_eligible = self._settings.options, np.ones(len(keys), bool)
+        if options.is_serial or options.max_rate_per_key is not None:
+            # One process at a time keeps a key's order or rate, so each takes only its part of the keys.
+            taken = _column([each for each in self._chunks if each.is_open or options.is_serial], KEY)
+            is_eligible = ~np.isin(keys, taken)
+            if processes > 1 and not len(taken) and len(distinct := np.unique(keys)) > 1:
+                due = self._flow.key_pace.due.of(distinct)
+                is_eligible = np.isin(keys, distinct[np.argsort(due, kind="stable")[::processes]])
+        if options.newest_only:
+            running = _column(self._chunks, "key_hash")
+            hashes = np.concatenate([each.column("key_hash") for each in buffers])
+            is_eligible &= ~np.isin(hashes, running)
+        return is_eligible
+
+    def _fill(
+        self, chunk: Chunk, queue: BufferedQueue, offsets: np.ndarray, turns: np.ndarray, is_alone: bool
+    ) -> None:
+        order = np.argsort(offsets)
+        offsets, turns = offsets[order], turns[order]
+        parts = [
+            rows.append_column(
+                TURN, pa.array(turns[np.searchsorted(offsets, rows["queue_offset"].to_numpy())])
+            )
+            for rows in keyed(queue).take_rows(chunk, offsets)
+        ]
+        runs = np.split(offsets, np.flatnonzero(np.diff(offsets) > 1) + 1) if self._is_recorded else ()
+        chunk.add(
+            queue,
+            parts,
+            [CalledRange(queue.name, int(each[0]), int(each[-1]) + 1) for each in runs],
+            is_alone,
+        )
+
+    def _backlogs(self) -> Iterator[KeyedBacklog]:
+        return (keyed(each).backlog for each in self._queues.values())
+
+
+def _column(chunks: Collection[Chunk], name: str) -> np.ndarray:
+    parts = chain.from_iterable(chain.from_iterable(each.identities for each in chunks))
+    return np.concatenate([NO_KEYS, *(rows[name].drop_null().to_numpy() for rows in parts)])

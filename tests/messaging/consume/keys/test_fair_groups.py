@@ -1,0 +1,234 @@
+"""Groups with `fair_by`, in Spark tasks and in the group's own processes."""
+
+import threading
+import time
+
+import pytest
+
+from commitlake import BadInput
+from commitlake.pipelines.messaging.consume.push import keyed_reader
+from commitlake.pipelines.reading.query.key_positions import read_key_positions
+from tests.harness import START_MS
+from tests.messaging.consume.instances import settle
+from tests.messaging.consume.keys.groups import LATER_MS, bodies
+from tests.stored import table_rows
+
+pytestmark = pytest.mark.slow
+in_both = pytest.mark.parametrize("delivery", ["tasks", "processes"])
+
+
+@pytest.fixture
+def group(tenants):
+    tenants.store.create_topic("T", queues=1)
+    return tenants
+
+
+def left(group):
+    """Return the offset, the front and the number of messages left below it, for each queue with positions."""
+    positions = read_key_positions(group.store.snapshot(), "g")
+    return {queue.topic: (each.lowest, each.front, each.waiting) for queue, each in positions.items()}
+
+
+def until(condition, instance):
+    deadline = time.monotonic() + 120
+    while not condition():
+        assert time.monotonic() < deadline
+        instance.poll(0.1)
+
+
+def called(group):
+    return {body for body, _ in group.timed_calls()}
+
+
+@in_both
+def test_backlog_delays_nobody_and_a_hold_stops_only_its_key(group, delivery):
+    group.put([*bodies("a", 100), *bodies("d", 30), "b0", "_0", "b1"])
+    group.set(busy="d1")
+    result = group.run(delivery, max_messages=7)
+    assert sorted(group.calls()) == ["_0", "a0", "a1", "b0", "b1", "d0", "d1"]
+    assert (result.consumed, result.held_until_ms, left(group)) == (6, None, {"T": (2, 133, 127)})
+    assert (group.run(delivery, trace=True).consumed, group.calls()) == (98, bodies("a", 98, first=2))
+    assert left(group) == {"T": (101, 133, 29)}
+    assert (group.run(delivery, LATER_MS - 1).consumed, group.calls()) == (0, [])
+    group.set()
+    result = group.run(delivery, LATER_MS)
+    assert (group.calls(), result.filtered) == (bodies("d", 29, first=1), 0)
+    assert not any(table_rows(group.store, name) for name in ("key_positions", "in_flight", "failures"))
+    assert [row.next_offset for row in table_rows(group.store, "consumer_offsets") if row.topic == "T"] == [
+        133
+    ]
+
+
+@in_both
+@pytest.mark.parametrize(
+    "options", [{"fair_by": None, "orderly": True}, {"fair_by": "TAGS"}, {"filter": "1 || 2 || 3"}], ids=str
+)
+def test_changed_options_repeat_and_lose_nothing(group, delivery, options):
+    group.put([body for pair in zip(bodies("a", 30), bodies("d", 30), strict=True) for body in pair])
+    group.set(busy="d")
+    group.run(delivery)
+    group.put(["d31", "a32"])
+    group.set(), group.calls()
+    expected = [
+        body for body in [*bodies("d", 30), "d31", "a32"] if "filter" not in options or body[-1] in "123"
+    ]
+    group.run(delivery, LATER_MS, max_messages=5, **options)
+    if "filter" not in options:
+        assert group.lag() == 27
+    group.run(delivery, LATER_MS, **options)
+    assert (sorted(group.calls()), left(group)) == (sorted(expected), {})
+    assert [row.reason for row in table_rows(group.store, "skips")] == ["filtered"] * (32 - len(expected))
+
+
+@in_both
+def test_retries_take_turns_and_obey_holds(group, delivery):
+    group.put([*bodies("d", 12), "a0", "c0"])
+    group.set(fail="d a", crash="c")
+    assert group.run(delivery).sent_back == 14
+    group.store.run_cycle(now_ms=LATER_MS, maintain=False)
+    group.set(busy="d"), group.calls()
+    assert group.run(delivery, LATER_MS).consumed == 2
+    assert (sorted(group.calls()), left(group)) == (["a0", "c0", "d0"], {"%RETRY%g": (0, 14, 12)})
+    group.set()
+    assert (group.run(delivery, LATER_MS * 2).consumed, left(group)) == (12, {})
+
+
+@in_both
+def test_each_key_has_its_rate_and_its_own_calls(tenants, delivery):
+    tenants.store.create_topic("T", queues=3)
+    tenants.put([*bodies("a", 24), *bodies("b", 24)])
+    tenants.run(
+        delivery,
+        listener="listen_to_list",
+        max_rate_per_key=20,
+        max_rate=200,
+        batch_size=2,
+        consume_threads=4,
+    )
+    calls = tenants.timed_calls()
+    assert sorted(body for body, _ in calls) == sorted([*bodies("a", 24), *bodies("b", 24)])
+    for tenant in "ab":
+        times = sorted(at for body, at in calls if body[0] == tenant)
+        assert times[-1] - times[0] >= 1
+
+
+@in_both
+def test_cancelled_backlog_passes_without_calls(group, delivery):
+    group.put([*bodies("a", 200), "b0"])
+    group.run(delivery, max_messages=2)
+    group.store.cancel(
+        topic="T", group="g", where="properties['tenant'] = 'a' AND tags <> '7'", now_ms=START_MS
+    )
+    result = group.run(delivery)
+    assert sorted(group.calls()) == sorted(["a0", "b0", *(f"a{number}" for number in range(7, 200, 10))])
+    assert (result.consumed, result.cancelled, left(group)) == (20, 179, {})
+
+
+def test_slow_key_leaves_a_thread_and_a_kill_repeats_only_unfinished_calls(group):
+    group.put(bodies("s", 30))
+    group.set(slow="s")
+    instance = group.begin(consume_threads=4)
+    until(lambda: len(called(group)) == 3, instance)
+    for body in ("a0", "b0"):
+        group.put([body])
+        until(lambda body=body: body in called(group), instance)
+    group.set(slow="s", busy="d")
+    group.put(["d0"])
+    until(lambda: left(group) == {"T": (0, 33, 31)}, instance)  # a hold is committed at once
+    instance.kill()
+    assert sorted(group.calls()) == ["a0", "b0", "d0", "s0", "s1", "s2"]
+    group.set()
+    group.run("processes", consume_threads=4)
+    assert sorted(group.calls()) == sorted(bodies("s", 30))
+
+
+def test_pulls_continue_during_a_send_back(group, monkeypatch):
+    has_begun, may_end, send_back = threading.Event(), threading.Event(), keyed_reader.send_back_failures
+    monkeypatch.setattr(
+        keyed_reader,
+        "send_back_failures",
+        lambda *given: has_begun.set() or (may_end.wait(120) and send_back(*given)),
+    )
+    group.put(["f0"])
+    group.set(fail="f")
+    instance = group.begin()
+    try:
+        until(has_begun.is_set, instance)
+        group.put(["a0"])
+        until(lambda: "a0" in called(group), instance)
+        assert not table_rows(group.store, "failures")
+    finally:
+        may_end.set()
+    assert (instance.stop().sent_back, group.calls(), left(group)) == (1, ["f0", "a0"], {})
+
+
+def test_rebalancing_hands_over_positions_and_holds(tenants):
+    tenants.store.create_topic("T", queues=2)
+    tenants.put([*bodies("d", 20), *bodies("a", 20)])
+    tenants.set(busy="d")
+    first = tenants.begin(rebalance=True, client_id="one")
+    settle(first)
+    second = tenants.begin(rebalance=True, client_id="two")
+    settle(first, second)
+    assert [len([name for name in each.held if name[0] == "T"]) for each in (first, second)] == [1, 1]
+    tenants.put([*bodies("a", 2, first=20), *bodies("d", 2, first=20)])
+    settle(first, second)
+    calls = tenants.calls()
+    assert (sorted(body for body in calls if body[0] == "a"), len(calls)) == (sorted(bodies("a", 22)), 23)
+    tenants.set()
+    for each in (first, second):
+        each.run.fixed_now_ms = LATER_MS
+    settle(first, second)
+    tenants.stop_all()
+    assert (sorted(tenants.calls()), left(tenants)) == (sorted(bodies("d", 22)), {})
+
+
+def test_reset_ends_a_hold_in_a_running_instance(group):
+    group.put(["d0", "a0"])
+    group.set(busy="d")
+    instance = group.begin()
+    settle(instance)
+    group.set(), group.calls()
+    group.store.reset_offsets(group="g", topic="T", to_offset=0, now_ms=START_MS)
+    settle(instance)
+    assert sorted(group.calls()) == ["a0", "d0"]
+
+
+def test_property_that_no_message_has_is_reported(group):
+    group.put(["a0"])
+    instance = group.begin(fair_by="tennant")
+    assert instance.poll().consumed == 1
+    assert [each for each in instance.warnings if "has the property tennant" in each]
+
+
+@in_both
+@pytest.mark.parametrize("fair_by", [None, "tenant"])
+def test_higher_priorities_go_first_and_retries_take_turns(tenants, delivery, fair_by):
+    tenants.store.create_topic("T", priorities=3)
+    tenants.put(["r0"])
+    tenants.set(fail="r")
+    tenants.run(delivery, fair_by=fair_by)
+    tenants.set(), tenants.calls()
+    tenants.put(
+        ["a00", "a10", "b20", "a01", "b12", "a02", "a12"], LATER_MS, priority=lambda body: int(body[-1])
+    )
+    tenants.run(delivery, LATER_MS, fair_by=fair_by, max_rate=20)
+    calls = tenants.calls()
+    assert calls.index("r0") <= 3
+    assert [body[-1] for body in calls if body != "r0"] == list("2221000")
+    with pytest.raises(BadInput, match="has priorities"):
+        tenants.run(delivery, fair_by=None, orderly=True)
+
+
+@pytest.mark.parametrize("fair_by", [None, "tenant"])
+def test_urgent_message_overtakes_the_buffers(tenants, fair_by):
+    tenants.store.create_topic("T", priorities=2)
+    tenants.put(bodies("a", 2_000))
+    instance = tenants.begin(fair_by=fair_by, max_rate=5)
+    until(lambda: called(tenants), instance)
+    tenants.put(["u0"], priority=1)
+    instance.poll(0.1)
+    pulled_at = time.time()
+    until(lambda: "u0" in called(tenants), instance)
+    calls = tenants.timed_calls()
+    assert len([at for _, at in calls if pulled_at < at < dict(calls)["u0"]]) <= 1
