@@ -18,10 +18,10 @@ from commitlake.pipelines.storage.log.priority import (
     INVALID_PRIORITY,
     NO_PRIORITIES,
     PRIORITY,
-    PRIORITY_PATTERN,
     QUEUE_FOLLOWS_PRIORITY,
     TWO_PRIORITIES,
 )
+from commitlake.pipelines.storage.log.priority_columns import priority_number, priority_queue
 from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 
@@ -50,13 +50,6 @@ class PriorityRules:
     def concern(self, columns: Collection[str]) -> bool:
         """Return whether the rows of an input with these columns need `with_priority_columns`."""
         return bool(self.levels) or "priority" in columns
-
-
-def priority_queue(text: Column, levels: Column, settings: Settings) -> Column:
-    """Return the queue for the text of the priority property. A missing or invalid one gives the least urgent queue."""
-    highest = levels - 1
-    lowest = F.lit(0) if settings["priorityOrderAsc"] else highest
-    return F.least(F.coalesce(_number(text), lowest), highest)
 
 
 def with_priority_columns(rows: DataFrame, columns: frozenset[str], rules: PriorityRules) -> DataFrame:
@@ -97,20 +90,25 @@ def _priority_steps(columns: frozenset[str], rules: PriorityRules) -> list[dict[
     given = F.col("priority") if "priority" in columns else F.lit(None).cast("string")
     if rules.is_extra_column:
         given = F.when(rules.applies, given)
-    number, stored, text = map(F.col, ("priority_number", "stored_priority", "priority_text"))
+    number, stored, text = map(F.col, ("given_priority", "stored_priority", "priority_text"))
     refusals = [
         F.when(is_given, F.format_string(QUEUE_FOLLOWS_PRIORITY, "topic", F.lit(name)))
         for name, is_given in _other_choices(columns, rules).items()
     ]
     in_topic = F.coalesce(
-        F.when(text.isNotNull() & _number(text).isNull(), F.format_string(INVALID_PRIORITY, quoted(text))),
-        F.when(given.isNotNull() & stored.isNotNull() & ~number.eqNullSafe(_number(stored)), TWO_PRIORITIES),
+        F.when(
+            text.isNotNull() & priority_number(text).isNull(), F.format_string(INVALID_PRIORITY, quoted(text))
+        ),
+        F.when(
+            given.isNotNull() & stored.isNotNull() & ~number.eqNullSafe(priority_number(stored)),
+            TWO_PRIORITIES,
+        ),
         *refusals,
     )
     elsewhere = F.when(given.isNotNull(), F.format_string(NO_PRIORITIES, "topic"))
     return [
         {
-            "priority_number": whole_number("priority", given, StringType(), "int").value,
+            "given_priority": whole_number("priority", given, StringType(), "int").value,
             "stored_priority": priority_property(columns),
         },
         {"priority_text": F.coalesce(stored, number.cast("string"), given)},
@@ -131,8 +129,3 @@ def _other_choices(columns: Collection[str], rules: PriorityRules) -> dict[str, 
         if rules.are_sends and "properties_raw" in columns:
             choices["queue_id"] &= F.col("properties_raw").isNull()
     return choices
-
-
-def _number(text: Column) -> Column:
-    """Parse the property like `priority_of`."""
-    return F.when(text.rlike(rf"\A{PRIORITY_PATTERN}\z"), text.try_cast("int"))

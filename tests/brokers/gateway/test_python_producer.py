@@ -18,7 +18,8 @@ from commitlake.pipelines.brokers.gateway import broker
 from commitlake.pipelines.brokers.gateway.protocol import parse_properties
 from commitlake.pipelines.brokers.remoting.access import ACCESS_KEY, SECRET_KEY, SECURITY_TOKEN
 from commitlake.pipelines.brokers.remoting.connection import Connection
-from commitlake.pipelines.messaging.inbox.store_rules import TopicRule
+from commitlake.pipelines.messaging.inbox.directory import RULES_FILE, replace_durably
+from commitlake.pipelines.messaging.inbox.store_rules import StoreRules, TopicRule
 from commitlake.pipelines.messaging.produce.message_row import sharded_queue
 from commitlake.pipelines.storage.rocketmq.hashing import java_hash_of
 from tests.brokers.gateway.serving import KEYS, GatewayProcess, publish, serving
@@ -103,6 +104,18 @@ def test_sharding_key_has_javas_hash(key):
     assert [sharded_queue(key, count) for count in (3, 7)] == [
         abs(java_hash_of(key)) % count for count in (3, 7)
     ]
+
+
+def test_topic_with_priorities_takes_only_a_priority(producer, served, inbox):
+    rules = StoreRules(topics={"T": TopicRule(4, 4)}, lowest_priorities={"T": 0})
+    replace_durably(inbox / RULES_FILE, rules.encode())
+    served.await_tick()
+    with pytest.raises(BadInput, match="omit sharding_key"):
+        producer.send("T", "", sharding_key="a")
+    with pytest.raises(BadInput, match="omit queue_id"):
+        producer.send_batch([{"topic": "T", "body": ""}, {"topic": "T", "body": "", "queue_id": 1}])
+    producer.send_batch([{"topic": "T", "body": "", "priority": level} for level in (3, 1)])
+    assert [row["queue_id"] for row in waiting_rows(inbox)] == [3, 1]
 
 
 def test_new_number_of_queues_is_noticed(producer, served, inbox, monkeypatch):

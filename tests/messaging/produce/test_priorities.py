@@ -118,7 +118,9 @@ def test_put_keeps_priorities_through_delays_and_transactions(spark, harness):
     assert api.put_messages(path, batch_id="b", now_ms=START_MS).appended == 0
     api.dispatch(now_ms=START_MS)
     store.deliver(START_MS + 10_000)
-    api.check_transactions(checker=lambda _: TransactionState.COMMIT, now_ms=START_MS + 100_000)
+    api.check_transactions(
+        checker=lambda _: TransactionState.COMMIT, producer_group="g", now_ms=START_MS + 100_000
+    )
     assert stored(api) == {
         "none": (0, None), "now": (2, 2), "level": (11, 11), "timed": (11, 99), "late default": (0, None),
         "batched": (3, 3), "batched too": (3, 3), "half": (10, 10),
