@@ -2,7 +2,8 @@
 
 import os
 import shlex
-from collections.abc import Collection, Iterable, Mapping
+from collections import Counter
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 
@@ -10,6 +11,8 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume.offsets.committed import clients_of, plan_reset, read_offsets
 from commitlake.pipelines.messaging.consume.offsets.files import read_broker_offsets, write_broker_offsets
+from commitlake.pipelines.messaging.consume.offsets.keys import fronts_in
+from commitlake.pipelines.messaging.consume.offsets.passed import count_finished_around
 from commitlake.pipelines.messaging.consume.options import conflict, expect_number
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.queues.assignment import all_queues_of, retry_topics_of
@@ -77,6 +80,9 @@ def reset_offsets(
 
     Messages that have failed and await a retry are not affected by the offsets. The reset warns of them.
 
+    In a group with `fair_by`, all keys continue at the new offsets, and their holds end. The keys that were further ahead
+    get their messages again.
+
     Args:
         group: The consumer group.
         topic: The topic. Optional with `clone_from`, which defaults to all of the other group's topics.
@@ -138,13 +144,24 @@ def reset_offsets(
     if offsets_file is None:
         committed = _committed(snapshot, group, {name for name, _ in targets})
         _report(context, targets, committed)
+        finished = count_finished_around(snapshot, group, targets)
         if not skip_accumulation:
-            _check_skipped(context, targets, committed.values(), is_replay, dry_run)
+            _check_skipped(context, targets, committed, finished.before, is_replay, dry_run)
+        if repeated := max(finished.after.values(), default=0):
+            context.warn(
+                f"Only some keys of group {group} lag. The reset moves the others back, so the group will read "
+                f"{plural(repeated, 'finished message')} again."
+            )
         if not dry_run:
             context.commit(lambda snapshot: plan_reset(snapshot, group, targets, context.now_ms))
         topics = sorted({name for name, _ in targets}) if topic is None else [topic]
         if clone_from is not None and clone_from != group:
             _warn_of_uncopied(context, snapshot, clone_from, group, topics)
+            if extra := count_finished_around(snapshot, clone_from, targets).after[""]:
+                context.warn(
+                    f"A clone starts at the oldest unfinished messages of group {clone_from}, some of whose keys lag. "
+                    f"Group {group} will also read {plural(extra, 'message')} that {clone_from} has finished."
+                )
         if dead_letter_retries:
             return replace(result, dead_lettered=_dead_letter(context, group, topics, dry_run))
         return replace(result, retries=_warn_of_retries(context, group, topics))
@@ -157,7 +174,7 @@ def reset_offsets(
         )
     _report(context, targets, {"": before})
     if not skip_accumulation:
-        _check_skipped(context, targets, [before], is_replay, dry_run)
+        _check_skipped(context, targets, {"": before}, Counter(), is_replay, dry_run)
     if not dry_run:
         write_broker_offsets(path, broker, targets)
     return result  # a broadcasting client has no retries
@@ -168,7 +185,9 @@ def _may_be_ahead(snapshot: Snapshot, group: str, topic: str) -> bool:
     if is_up_to_date(snapshot):
         return False
     offsets = {
-        queue: each.next_offset for queue, each in read_offsets(snapshot, group).items() if queue[0] == topic
+        queue: max([each.next_offset, *fronts_in(snapshot, group, queue).values()])
+        for queue, each in read_offsets(snapshot, group).items()
+        if queue[0] == topic
     }
     bounds = read_queues(snapshot, offsets)
     # A running consumer holds locks, and has read beyond its committed offsets.
@@ -289,14 +308,16 @@ def _report(
 def _check_skipped(
     context: JobContext,
     targets: Mapping[Queue, int],
-    clients: Iterable[Mapping[Queue, int]],
+    clients: Mapping[str, Mapping[Queue, int]],
+    finished: Counter[str],
     is_replay: bool,
     dry_run: bool,
 ) -> None:
     """Report that the reset moves a client forward. Refuse that for a replay from a time, if the group lags further."""
     skipped = [
         sum(max(target - offsets.get(queue, target), 0) for queue, target in targets.items())
-        for offsets in clients
+        - finished[client_id]
+        for client_id, offsets in clients.items()
     ]
     if not (most := max(skipped, default=0)):
         return

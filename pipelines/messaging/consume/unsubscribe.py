@@ -11,6 +11,7 @@ from commitlake.pipelines.messaging.consume.offsets.committed import (
     keyed_write,
 )
 from commitlake.pipelines.messaging.consume.offsets.history import with_history
+from commitlake.pipelines.messaging.consume.offsets.passed import with_passed
 from commitlake.pipelines.messaging.consume.retries.waiting import count_waiting, dead_letter_waiting
 from commitlake.pipelines.messaging.consume.subscriptions.stored import read_subscriptions
 from commitlake.pipelines.messaging.retry.send_back import expect_sending_back
@@ -28,7 +29,7 @@ from commitlake.pipelines.storage.store.result import OperationResult
 from commitlake.pipelines.storage.store.role import expect_master, expect_not_mirror
 from commitlake.pipelines.storage.store.small_tables import write_if_changed
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.schemas import CONSUMER_OFFSETS, IN_FLIGHT, SUBSCRIPTIONS
+from commitlake.schemas import CONSUMER_OFFSETS, IN_FLIGHT, KEY_POSITIONS, SUBSCRIPTIONS
 
 
 @dataclass(frozen=True)
@@ -97,7 +98,7 @@ def unsubscribe(context: JobContext, *, group: str, topic: str, dry_run: bool = 
 
 
 def plan_unsubscribe(snapshot: Snapshot, group: str, topic: str, now_ms: int) -> Plan[Removal]:
-    """Plan to delete a subscription, and then the group's offsets and blocking messages in that topic."""
+    """Plan to delete a subscription, and then the group's offsets, keys' positions and blocking messages in that topic."""
     offsets = snapshot.rows(CONSUMER_OFFSETS, group=group, topic=topic)
     known = {(each.group, each.topic): each for each in read_subscriptions(snapshot)}
     after = {key: each for key, each in known.items() if key != (group, topic)}
@@ -113,6 +114,9 @@ def plan_unsubscribe(snapshot: Snapshot, group: str, topic: str, now_ms: int) ->
             (*each, ended) for each in cursors_of(snapshot, group, topic) if each[2].offset is not None
         ]
         writes = list(with_history(snapshot, group, changes, writes, now_ms))
+    positions = snapshot.rows(KEY_POSITIONS, group=group, topic=topic)
+    queues = {(topic, row.queue_id) for row in (*offsets, *positions)}
+    writes = list(with_passed(snapshot, group, queues, writes, now_ms))
     if snapshot.rows(IN_FLIGHT, group=group, topic=topic):
         writes.append(keyed_write(snapshot, IN_FLIGHT, [], group, [topic], is_first=False))
     if writes:

@@ -7,15 +7,16 @@ from pyspark.sql import DataFrame, Window
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.messaging.delay.deliver import DELIVER
-from commitlake.pipelines.messaging.retry.redrive import EVERY_ORIGIN, REDRIVE, not_redriven
+from commitlake.pipelines.messaging.retry.redrive import EVERY_ORIGIN, not_redriven
 from commitlake.pipelines.messaging.retry.redrive_selection import RedriveSource
 from commitlake.pipelines.messaging.retry.send_back import DROPPED
 from commitlake.pipelines.storage.metadata.deleted_groups import deleted_groups
 from commitlake.pipelines.storage.rocketmq.names import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from commitlake.pipelines.storage.store.row_filter import one_of
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.views.retries import OVERSIZED
-from commitlake.schemas import CONSUMER_OFFSETS, FAILURES
+from commitlake.pipelines.storage.views.read import ViewReader
+from commitlake.pipelines.storage.views.retries import OVERSIZED, unread_retries
+from commitlake.schemas import FAILURES
 
 # A broker's retries and dead letters have no lineage. They share only these columns with their message's other records.
 _BROKER_LINK = ("original_topic", "unique_key", "body_crc")
@@ -59,18 +60,10 @@ def with_final_failures(source: RedriveSource, matched: DataFrame) -> DataFrame:
 
 def read_retries(source: RedriveSource, matched: DataFrame) -> DataFrame:
     """Keep the matched records of retry topics, unless their message has an unread retry or a matched dead letter there."""
-    offsets = (
-        source.snapshot.read(CONSUMER_OFFSETS)
-        .where("client_id = ''")
-        .select("topic", "queue_id", "next_offset")
-    )
-    unread = (
-        source.messages.where(F.col("topic").startswith(RETRY_PREFIX) & ~F.col("purpose").eqNullSafe(REDRIVE))
-        .join(F.broadcast(offsets), ["topic", "queue_id"], "left")
-        .where("queue_offset >= coalesce(next_offset, 0)")
-    )
+    unread = ViewReader(source.snapshot).evaluate(unread_retries())
+    unread = unread.selectExpr("coalesce(origin_offset, physical_offset)", "retry_group")
     key = ["origin_offset", "group"]
-    others = matched.where("is_dead").select(*key).union(source.described(unread).select(*key))
+    others = matched.where("is_dead").select(*key).union(unread)
     return matched.where("NOT is_dead AND NOT is_parked").join(others, key, "left_anti")
 
 

@@ -7,6 +7,8 @@ has not finished yet. Readers ignore a void row, and the next writer deletes it.
 - A start is void until the offset has reached it. It says nothing about the offsets below, so readers need no check.
 - A change of filter is recorded by the consumer that first commits with it, because a running one may still use the old
   filter. `subscribe` only records the old filter, unless a row has it.
+
+If some keys lag, a range ends at the front, and `skips` has the exceptions.
 """
 
 from collections.abc import Mapping, Sequence
@@ -42,6 +44,15 @@ class Cursor:
     offset: int | None
     generation: int = 0
     behind: Mapping[str, int] = field(default_factory=dict)
+
+    def at_fronts(self, fronts: Mapping[str, int]) -> Cursor:
+        """Move the cursor to the queue's fronts, by origin.
+
+        >>> Cursor(3).at_fronts({"": 8}).offset, Cursor(9, 0, {"T": 2, "U": 4}).at_fronts({"T": 7}).behind
+        (8, {'T': 7, 'U': 4})
+        """
+        behind = {topic: fronts.get(topic, offset) for topic, offset in self.behind.items()}
+        return Cursor(fronts.get("", self.offset), self.generation, behind)
 
 
 @dataclass(frozen=True)

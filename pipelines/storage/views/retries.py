@@ -112,13 +112,68 @@ def _is_cancelled(group: str) -> str:
     return f"coalesce(arrays_overlap(claims, array('{CANCEL}', concat('{CANCEL}:', {group}))), false)"
 
 
-_OWN_POSITION = f"get(filter(behind, it -> it.origin = {original_topic_sql('retry_group')}), 0).next_offset"
-# A cancellation does not change a retry that the group has already been called with.
-_IS_UNREAD = f"coalesce(greatest(committed, least(surveyed_to, {_OWN_POSITION})) <= queue_offset, true)"
+_ORIGINAL_TOPIC = original_topic_sql("retry_group")
+_RETRY_ROWS = f"""
+    SELECT message.*, {GROUP_SQL} AS retry_group
+    FROM {{messages}} AS message
+    LEFT JOIN ({POP_RETRY_TOPICS_SQL}) AS pop ON pop_topic = topic
+    WHERE startswith(topic, '{RETRY_PREFIX}') AND purpose IS DISTINCT FROM 'redrive'
+"""
+_BIT = "CAST(queue_offset & 63 AS INT)"
+# The last two joins match a finished retry at or above its topic's position. `left_behind` has the rows of `key_positions`
+# by key hash or block number. Retries are never filtered, so the filter of a range does not matter.
+_POSITION_JOINS = f"""LEFT JOIN (
+    SELECT `group` AS reader, topic AS read_topic, queue_id AS read_queue,
+           coalesce(max(generation) FILTER (WHERE client_id = ''), 0) AS read_generation,
+           {SLOWEST_SQL} AS committed, {SURVEYED_TO_SQL} AS surveyed_to, {BEHIND_SQL} AS behind
+    FROM {{consumer_offsets}} AS offsets
+    GROUP BY `group`, topic, queue_id
+) AS offsets ON reader = retry_group AND read_topic = topic AND read_queue = queue_id
+LEFT JOIN (
+    SELECT `group` AS ahead_group, topic AS ahead_topic, queue_id AS ahead_queue, generation AS ahead_generation,
+           queue_offset AS highest, bits
+    FROM {{finished_ahead}} AS ahead WHERE client_id = ''
+) AS ahead
+    ON ahead_group = retry_group AND ahead_topic = topic AND ahead_queue = queue_id AND ahead_generation = read_generation
+   AND shiftright(highest, 6) = shiftright(queue_offset, 6) AND getbit(bits, {_BIT}) = 1
+LEFT JOIN (
+    SELECT `group` AS front_group, topic AS front_topic, queue_id AS front_queue, origin AS front_origin,
+           generation AS front_generation, max(front) AS front, collect_set(property) AS key_names,
+           map_from_entries(collect_list(struct(slot, spans))) AS left_behind
+    FROM (
+        SELECT `group`, topic, queue_id, origin, generation, coalesce(key_hash, shiftright(next_offset, 6)) AS slot,
+               max(front) AS front, max(property) AS property, collect_list(struct(next_offset, end_offset, bits)) AS spans
+        FROM {{key_positions}} AS positions WHERE client_id = '' AND startswith(topic, '{RETRY_PREFIX}')
+        GROUP BY 1, 2, 3, 4, 5, 6
+    ) AS slots
+    GROUP BY 1, 2, 3, 4, 5
+) AS fronts
+    ON front_group = retry_group AND front_topic = topic AND front_queue = queue_id AND front_generation = read_generation
+   AND front_origin = IF(topic = concat('{RETRY_PREFIX}', retry_group), coalesce({_ORIGINAL_TOPIC}, topic), '')
+   AND queue_offset < front
+   AND exists(try_element_at(left_behind, shiftright(queue_offset, 6)), it -> getbit(it.bits, {_BIT}) = 1) IS NOT TRUE
+   AND exists(key_names, name -> exists(try_element_at(left_behind, xxhash64(name, properties[name])),
+       it -> it.next_offset <= queue_offset AND queue_offset < it.end_offset)) IS NOT TRUE"""
+_OWN_POSITION = f"get(filter(behind, it -> it.origin = {_ORIGINAL_TOPIC}), 0).next_offset"
+_IS_UNREAD = f"""coalesce(greatest(committed, least(surveyed_to, {_OWN_POSITION})) <= queue_offset, true)
+        AND ahead_group IS NULL AND front_group IS NULL"""
+
+
+def unread_retries(rows: str = _RETRY_ROWS) -> View:
+    """Build a view of the retries that their group has yet to finish.
+
+    Args:
+        rows: A query with the columns of `messages` that locate a retry, its `properties`, and `retry_group`.
+    """
+    return View(
+        "unread_retries", "", f"SELECT retry.* FROM ({rows}) AS retry {_POSITION_JOINS} WHERE {_IS_UNREAD}"
+    )
+
 
 # Both views filter the log rather than read `consume_queue`, so they include undispatched rows.
 # A retry is several appends away from the row that failed, so it is matched by origin and attempt. An attempt number
-# repeats after a reset or redrive; the latest failure before the retry applies.
+# repeats after a reset or redrive; the latest failure before the retry applies. A cancellation does not change a retry that
+# the group has already been called with.
 RETRIES = View(
     "retries",
     "The retries of consumer groups, each with the error that caused it, and whether it was cancelled before its call. A "
@@ -126,17 +181,12 @@ RETRIES = View(
     f"""
 SELECT /*+ MERGE(failure, cancellation, skip) */
     retry_group AS `group`,
-    {original_topic_sql("retry_group")} AS original_topic,
+    {_ORIGINAL_TOPIC} AS original_topic,
     {_ORIGINAL_ID} AS original_message_id,
     retry.* EXCEPT (retry_group),
     failure.error,
     skipped_offset IS NOT NULL OR {_is_cancelled("retry_group")} AND {_IS_UNREAD} AS cancelled
-FROM (
-    SELECT message.*, {GROUP_SQL} AS retry_group
-    FROM {{messages}} AS message
-    LEFT JOIN ({POP_RETRY_TOPICS_SQL}) AS pop ON pop_topic = topic
-    WHERE startswith(topic, '{RETRY_PREFIX}') AND purpose IS DISTINCT FROM 'redrive'
-) AS retry
+FROM ({_RETRY_ROWS}) AS retry
 LEFT JOIN (
     SELECT `group` AS failed_group, origin_offset AS failed_origin, attempt, error, failed_ms,
            lead(failed_ms) OVER (
@@ -155,12 +205,7 @@ LEFT JOIN (
 LEFT JOIN (
     SELECT DISTINCT source_offset AS skipped_offset, `group` AS skipping FROM {{skips}} AS skipped WHERE reason = 'cancelled'
 ) AS skip ON skipped_offset = physical_offset AND skipping = retry_group
-LEFT JOIN (
-    SELECT `group` AS reader, topic AS read_topic, queue_id AS read_queue,
-           {SLOWEST_SQL} AS committed, {SURVEYED_TO_SQL} AS surveyed_to, {BEHIND_SQL} AS behind
-    FROM {{consumer_offsets}} AS offsets
-    GROUP BY `group`, topic, queue_id
-) AS offsets ON reader = retry_group AND read_topic = topic AND read_queue = queue_id
+{_POSITION_JOINS}
 """,
 )
 

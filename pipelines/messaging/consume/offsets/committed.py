@@ -16,6 +16,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.messaging.consume.offsets.history import ClientChange, with_history
 from commitlake.pipelines.messaging.consume.offsets.keys import key_position_writes
+from commitlake.pipelines.messaging.consume.offsets.passed import with_passed
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.subscriptions.stored import (
     Subscription,
@@ -180,7 +181,8 @@ def plan_commit(
     keys: dict[ReadQueue, tuple[int, KeyPositions]] = {}
     for each in reached:
         found = _found(snapshot, group, known, each)
-        is_accepted = each.moves(found) and not each.is_reset(found) and not each.is_taken(found)
+        has_read = each.moves(found) or each.keys is not None
+        is_accepted = has_read and not each.is_reset(found) and not each.is_taken(found)
         if each.origin is None:
             cursor = _cursor(snapshot, group, each.queue, found)
             change = _change_by(snapshot, each, cursor, read_with) if is_accepted else OffsetChange()
@@ -353,7 +355,9 @@ def plan_reset(snapshot: Snapshot, group: str, targets: Mapping[Queue, int], now
                 generation = max(cursor.generation, claimed) + 1
                 changed.setdefault(client_id, {})[queue] = Offset(targets[queue], generation, is_preset)
     writes = _offset_writes(snapshot, group, changed, rows, now_ms, targets)
-    writes = with_history(snapshot, group, changes, writes, now_ms)
+    writes = with_passed(
+        snapshot, group, targets, with_history(snapshot, group, changes, writes, now_ms), now_ms
+    )
     unblocking = _in_flight_writes(snapshot, group, dict.fromkeys(targets, ()))
     return Plan((*writes, *unblocking), {"queues": len(targets)})
 

@@ -5,6 +5,7 @@ from typing import Any
 
 from pyspark.sql import Row
 
+from commitlake.pipelines.messaging.consume.offsets.keys import fronts_in
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.subscriptions.stored import subscriptions_of
 from commitlake.pipelines.storage.encodings.offset_changes import (
@@ -38,6 +39,11 @@ def with_history(
         key = (group, *queue, client_id)
         rows = changed.get(key, before.get(key, []))
         changed[key] = history_after(rows, cursor, change, filters.get(queue[0]), now_ms) if change else []
+        # Only a new row needs the fronts, so an ordinary commit does not read them.
+        if change and changed[key] != rows and (fronts := fronts_in(snapshot, group, queue, client_id)):
+            changed[key] = history_after(
+                rows, cursor.at_fronts(fronts), change, filters.get(queue[0]), now_ms
+            )
     if all(rows[: len(known := before.get(key, []))] == known for key, rows in changed.items()):
         new = _as_rows({key: rows[len(before.get(key, [])) :] for key, rows in changed.items()})
         return (snapshot.append(OFFSET_HISTORY, new), *writes) if new else tuple(writes)

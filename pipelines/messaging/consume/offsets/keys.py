@@ -1,11 +1,19 @@
-"""Write a group's rows of `key_positions`."""
+"""Write a group's rows of `key_positions`, and read its fronts."""
 
 from collections.abc import Mapping
 
+from commitlake.pipelines.messaging.consume.queues import Queue
+from commitlake.pipelines.reading.query.key_positions import read_key_positions
 from commitlake.pipelines.storage.encodings.key_positions import KeyPositions, ReadQueue
 from commitlake.pipelines.storage.store.plan import Write
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import KEY_POSITIONS
+
+
+def fronts_in(snapshot: Snapshot, group: str, queue: Queue, client_id: str = "") -> dict[str, int]:
+    """Return a client's fronts in a queue by origin, if they are beyond its offset."""
+    positions = read_key_positions(snapshot, group)
+    return {key.origin: each.front for key, each in positions.items() if key[:3] == (*queue, client_id)}
 
 
 def key_position_writes(

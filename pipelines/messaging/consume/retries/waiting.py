@@ -1,7 +1,7 @@
 """Count or dead-letter the retries that a group has yet to receive: those still delayed, and those in its retry topics."""
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import reduce
 
 from pyspark.sql import Column, DataFrame
@@ -26,13 +26,16 @@ from commitlake.pipelines.messaging.retry.operation import commit_send_backs
 from commitlake.pipelines.messaging.retry.redrive import without_cancelled
 from commitlake.pipelines.messaging.retry.send_back import DEAD_LETTER, claim_of
 from commitlake.pipelines.messaging.retry.send_back_plan import FailedMessages
+from commitlake.pipelines.reading.query.key_positions import read_key_positions
 from commitlake.pipelines.reading.query.queues import awaiting_dispatch, read_queues
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
 from commitlake.pipelines.storage.dispatch.operation import dispatch
+from commitlake.pipelines.storage.encodings.key_positions import KeyPositions
 from commitlake.pipelines.storage.log.claims import SETTLE, unclaimed
 from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
 from commitlake.pipelines.storage.rocketmq.imported import has_imports, in_deleted_queue
 from commitlake.pipelines.storage.rocketmq.names import SCHEDULE_TOPIC, TIMER_TOPIC, retry_topic
+from commitlake.pipelines.storage.rocketmq.properties import properties_map
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
@@ -42,7 +45,8 @@ from commitlake.pipelines.storage.store.row_filter import between
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.sql_text import text_literal
 from commitlake.pipelines.storage.views.read import ViewReader
-from commitlake.schemas import CLAIMS, COMMITLOG, CONSUME_QUEUE, PARKED, Table
+from commitlake.pipelines.storage.views.retries import unread_retries
+from commitlake.schemas import CLAIMS, COMMITLOG, CONSUME_QUEUE, FINISHED_AHEAD, KEY_POSITIONS, PARKED, Table
 
 
 @dataclass(frozen=True)
@@ -110,11 +114,13 @@ def _retry_queue_ends(snapshot: Snapshot, group: str, topic: str) -> list[int]:
     return [read_log_offsets(snapshot).next_of(*queue) for queue in queues]
 
 
-def _retry_offsets(snapshot: Snapshot, group: str, topic: str, origins: Sequence[str]) -> list[Offset | None]:
+def _retry_offsets(snapshot: Snapshot, group: str, topic: str, origins: Sequence[str]) -> list[object]:
     """Return the offsets on which a topic's waiting retries depend. A running group moves its others all the time."""
     queues = _queues_of(snapshot, retry_topics_of(snapshot, group, topic))
     by_origin = [read_offsets(snapshot, group, origin=origin) for origin in origins]
-    return [offsets.get(queue) for offsets in by_origin for queue in queues]
+    keys = read_key_positions(snapshot, group).items()
+    lagging = {key: each for key, each in keys if key.queue in queues and key.origin in ("", *origins)}
+    return [lagging, *(offsets.get(queue) for offsets in by_origin for queue in queues)]
 
 
 def _queues_of(snapshot: Snapshot, topics: Sequence[str]) -> list[Queue]:
@@ -139,7 +145,7 @@ def _dead_letter_once(context: JobContext, group: str, topic: str, reason: str) 
             basis=lambda snapshot: _retry_offsets(snapshot, group, topic, waiting.origins),
         )
         dead_lettered = commit_send_backs(context, config, failed, context.run_id, None)["dead_lettered"]
-    if advances:
+    if advances := [replace(each, keys=KeyPositions(each.next_offset)) for each in advances]:
         context.commit(lambda snapshot: _plan_unblock(snapshot, group, advances))
         context.commit(lambda snapshot: plan_commit(snapshot, group, "", advances, context.now_ms))
     return dead_lettered
@@ -260,6 +266,15 @@ def _queued(
     )
     generation = F.coalesce(_value_for(generations, "topic", "queue_id"), F.lit(0))
     rows = with_origin(log, group).where(F.col("queue_offset") >= start)
+    if any(
+        row.topic in names
+        for table in (KEY_POSITIONS, FINISHED_AHEAD)
+        for row in snapshot.rows(table, group=group)
+    ):
+        rows = rows.withColumns(
+            {"retry_group": F.lit(group), "properties": properties_map(F.col("properties"))}
+        )
+        rows = ViewReader(snapshot, {"queued": rows}).evaluate(unread_retries("SELECT * FROM {queued}"))
     return unclaimed(snapshot, _described(rows, claim_of(group, generation)))
 
 
@@ -273,9 +288,9 @@ def _delayed(snapshot: Snapshot, group: str, names: Sequence[str]) -> DataFrame:
 
 
 def _pinned_offsets(snapshot: Snapshot, group: str) -> dict[Queue, Offset]:
-    """Read a group's offsets, and pin the derived tables, so that neither can be ahead of the log."""
+    """Read a group's offsets, and pin its other positions and the derived tables, so that none can be ahead of the log."""
     offsets = read_offsets(snapshot, group)
-    for table in (CONSUME_QUEUE, PARKED, CLAIMS):
+    for table in (KEY_POSITIONS, FINISHED_AHEAD, CONSUME_QUEUE, PARKED, CLAIMS):
         snapshot.version(table)
     return offsets
 
