@@ -1,15 +1,18 @@
 """The `query` command."""
 
-from typing import Annotated
+import sys
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Any
 
 import typer
 
 from commitlake.jobs.launch.cluster_option import ClusterOption, select_target
 from commitlake.jobs.launch.job import job_for_any_store, main
 from commitlake.jobs.launch.options import ReplicaOption
-from commitlake.jobs.launch.output import Output, readable_messages, show
+from commitlake.jobs.launch.output import Output, cell, fit_table, readable_messages, show, terminal
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.formatting import count, moment
 from commitlake.pipelines.reading.query import operation
 from commitlake.pipelines.reading.query.kinds import NOT_MESSAGES, BoundaryOption, QueryKind
 
@@ -100,7 +103,28 @@ def query(
     )
     is_message_table = output == Output.table and kind not in NOT_MESSAGES
     show(readable_messages(result.rows) if is_message_table else result.rows, output)
+    if output == Output.table:
+        _show_keys("key", result.keys or ())
+        for broker, details in (result.brokers or {}).items():
+            _show_keys(f"key on {broker}", details.get("keys", ()))
     return result
+
+
+def _show_keys(title: str, keys: Sequence[Mapping[str, Any]]) -> None:
+    lines = [
+        [
+            cell(key["property"]),
+            cell(key["value"] or f"({key['remark']})"),
+            count(key["behind"]),
+            moment(key["held_until_ms"]),
+        ]
+        for key in keys
+    ]
+    if lines:
+        names = ("property", title, "behind", "held until, UTC")
+        terminal().print(
+            fit_table(names, (True, True, False, False), (False, False, True, False), lines, sys.maxsize)
+        )
 
 
 if __name__ == "__main__":

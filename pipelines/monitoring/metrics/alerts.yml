@@ -31,7 +31,7 @@ groups:
         annotations:
           summary: >-
             Group {{ $labels.group }} is over 10,000 messages behind on {{ $labels.topic }} of {{ $labels.broker_name }}.
-            Run commitlake query consumer-status.
+            Run commitlake query consumer-status, which also lists the lagging keys of a group with fair_by.
 
       - alert: CommitlakeConsumerStuck
         expr: time() - commitlake_consumer_last_success_timestamp_seconds > 300
@@ -61,7 +61,8 @@ groups:
         annotations:
           summary: >-
             Retention on {{ $labels.broker_name }} waits for group {{ $labels.group }} to read {{ $labels.topic }}, so the store grows.
-            Run the group, or commitlake topics delete-group if it is abandoned. unreadReservedTime limits the wait.
+            Run the group, or commitlake topics delete-group if it is abandoned. With fair_by, one key can be the cause:
+            run commitlake query consumer-status. unreadReservedTime limits the wait.
 
       # An idle slave still reports once a minute.
       - alert: CommitlakeSlaveStopped

@@ -18,11 +18,12 @@ GAUGES: Mapping[str, tuple[str, tuple[str, ...]]] = {
     ),
     "consumer_skipped_messages": (
         "Retained messages that a group has passed without a call: cancelled, too_old, replaced, before its start, or "
-        "by a reset. Absent for a reason without any.",
+        "by a reset; with fair_by also filtered. Absent for a reason without any.",
         ("group", "reason"),
     ),
     "consumer_oldest_unread_message_age_seconds": (
-        "Age of the oldest dispatched message that a group has not consumed. Absent without lag.",
+        "Age of the oldest dispatched message that a group has not consumed; with fair_by, that of its slowest key. "
+        "Absent without lag.",
         ("group", "topic"),
     ),
     "retention_wait_seconds": (

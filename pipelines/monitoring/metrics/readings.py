@@ -19,6 +19,7 @@ from commitlake.pipelines.maintenance.erase.journal import COMPLETE, read_erasur
 from commitlake.pipelines.maintenance.retention.policy import retention_waits
 from commitlake.pipelines.messaging.transaction.check_failures import count_failing
 from commitlake.pipelines.reading.query.holds import GroupState, held_offsets, stopped_groups
+from commitlake.pipelines.reading.query.key_positions import read_key_positions
 from commitlake.pipelines.reading.query.queues import coverage_if_behind, read_queues
 from commitlake.pipelines.reading.query.scheduled import summarize_scheduled
 from commitlake.pipelines.reading.query.skipped import count_skipped
@@ -47,6 +48,7 @@ from commitlake.schemas import (
     CONSUMER_OFFSETS,
     ERASURES,
     FAILURES,
+    KEY_POSITIONS,
     REJECTED_MESSAGES,
     SUBSCRIPTIONS,
 )
@@ -135,7 +137,7 @@ def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
             lambda: reader.frame(name).groupBy(*keys).agg(*map(F.expr, values)).collect(),
         )
 
-    for table in (CONSUMER_OFFSETS, CONSUME_QUEUE):
+    for table in (KEY_POSITIONS, CONSUMER_OFFSETS, CONSUME_QUEUE):
         snapshot.version(table)  # pinned before the log, so that it cannot be ahead of it
     archive_lag = Counter[str]()
     for position in read_archive_positions(snapshot).values():
@@ -224,7 +226,8 @@ def _consumer_lag(snapshot: Snapshot) -> list[Row]:
     """Sum `consumer_progress` by group and topic, and list the positions in the queues that have lag as `unread`.
 
     The driver knows the queues' offsets, so the view gets those instead of scanning `consume_queue`. It reads the log
-    only for erased messages, and for the retries of a group whose topics are at different positions.
+    only for erased messages and the lagging keys around them, and
+    for the retries of a group whose topics are at different positions.
     """
 
     def query() -> list[Row]:
@@ -242,6 +245,9 @@ def _consumer_lag(snapshot: Snapshot) -> list[Row]:
                 for queue, each in read_queues(snapshot, queues).items()
             ]
             view = replace(view, text=consumer_progress_sql("{queue_ends}"))
+            if snapshot.is_empty(ERASURES) or snapshot.is_empty(KEY_POSITIONS):
+                view = replace(view, text=consumer_progress_sql("{queue_ends}", "{clients}"))
+                frames["clients"] = _clients(snapshot)
             frames["queue_ends"] = frame_of(
                 spark, rows, "topic STRING, queue_id INT, min_offset LONG, max_offset LONG, log_offset LONG"
             )
@@ -256,6 +262,22 @@ def _consumer_lag(snapshot: Snapshot) -> list[Row]:
         return (in_one_task(lag) if reads_no_messages else lag).collect()
 
     return snapshot.cached("consumer lag", tables_under(CONSUMER_PROGRESS.name), query)
+
+
+def _clients(snapshot: Snapshot) -> DataFrame:
+    """Build the rows of CLIENTS_SQL on the driver, which saves its joins. Erased messages are not subtracted."""
+    fronts, waiting = dict[tuple, int](), Counter[tuple]()
+    for group in {row.group for row in snapshot.rows(KEY_POSITIONS)}:
+        for queue, positions in read_key_positions(snapshot, group).items():
+            waiting[group, *queue[:3]] += positions.waiting
+            if not queue.origin:
+                fronts[group, *queue[:3]] = positions.front
+    offsets = {
+        (row.group, row.topic, row.queue_id, row.client_id): row for row in snapshot.rows(CONSUMER_OFFSETS)
+    }
+    rows = [(*key, row.next_offset, fronts.get(key), waiting[key]) for key, row in offsets.items()]
+    types = "group STRING, topic STRING, queue_id INT, client_id STRING, next_offset LONG, front LONG, waiting LONG"
+    return frame_of(snapshot.store.spark, rows, types)
 
 
 def _oldest_unread(snapshot: Snapshot, progress: Sequence[Row]) -> list[tuple[str, str, int]]:

@@ -19,9 +19,11 @@ from commitlake.pipelines.monitoring.report import (
 from commitlake.pipelines.monitoring.report.parts import Advice, Section
 from commitlake.pipelines.monitoring.report.queries import ReportRows, run_queries
 from commitlake.pipelines.monitoring.report.stops import GroupStop, read_stops
+from commitlake.pipelines.reading.query.lagging_keys import LaggingKey, lagging_keys
 from commitlake.pipelines.reading.query.skipped import count_skipped
+from commitlake.pipelines.storage.metadata.deleted_groups import deleted_groups
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.schemas import EPOCHS, REPLICAS, TABLES
+from commitlake.schemas import EPOCHS, KEY_POSITIONS, REPLICAS, TABLES
 
 
 @dataclass(frozen=True)
@@ -74,8 +76,15 @@ def overview(snapshot: Snapshot, now_ms: int, pause: Callable[[], object] | None
     found |= run_queries(snapshot, queries, pause)
     if pause is not None:
         pause()
+    fair_groups = {row.group for row in snapshot.rows(KEY_POSITIONS)} - deleted_groups(snapshot)
+    keys = lagging_keys(snapshot, sorted(fair_groups), now_ms)
     shown = sections(
-        found, now_ms, list_tables(snapshot, now_ms), read_stops(snapshot, now_ms), count_skipped(snapshot)
+        found,
+        now_ms,
+        list_tables(snapshot, now_ms),
+        read_stops(snapshot, now_ms),
+        count_skipped(snapshot),
+        keys,
     )
     return Overview(snapshot.store.uri, now_ms, shown)
 
@@ -86,13 +95,14 @@ def sections(
     tables: Sequence[LakeTable] = (),
     stops: Mapping[str, GroupStop] | None = None,
     skipped: Sequence[tuple[str, str, int]] = (),
+    keys: Sequence[LaggingKey] = (),
 ) -> list[Section]:
     """Build the sections from the query results, in display order."""
     ordered = [
         log.glance(found, now_ms),
         log.growth(found),
         readers.topics(found, now_ms),
-        readers.groups(found, now_ms, stops or {}, skipped),
+        readers.groups(found, now_ms, stops or {}, skipped, keys),
         waiting.delays(found, now_ms),
         failures.failures(found, now_ms),
         waiting.transactions(found, now_ms),

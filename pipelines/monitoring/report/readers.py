@@ -1,7 +1,7 @@
 """Report sections on topics and consumer lag."""
 
-from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import asdict, replace
 from typing import Any
 
 from commitlake.pipelines.formatting import count, duration, listed, plural
@@ -18,6 +18,7 @@ from commitlake.pipelines.monitoring.report.parts import (
 )
 from commitlake.pipelines.monitoring.report.queries import ROWS_SHOWN, ReportQuery, ReportRows, report_query
 from commitlake.pipelines.monitoring.report.stops import GroupStop
+from commitlake.pipelines.reading.query.lagging_keys import LaggingKey
 from commitlake.pipelines.storage.rocketmq.names import (
     DEAD_LETTER_PREFIX,
     RESERVED_GROUP_PREFIX,
@@ -32,15 +33,23 @@ from commitlake.pipelines.storage.store.sql_text import text_literal
 LATE_MS = 3_600_000
 # The most groups that the warnings name for one cause.
 GROUPS_NAMED = 5
+KEYS_TITLE = "Lagging and held keys"
 
+# A group that reads beyond its offset advances without committing that offset, so its last commit is not known.
 LAG = report_query(
     "lag",
     f"""
-    SELECT `group`, topic, queues, lag, largest_lag, oldest_unread_ms, last_read_ms
+    SELECT `group`, topic, queues, lag, largest_lag, oldest_unread_ms, IF(reads_ahead, NULL, last_read_ms) AS last_read_ms
     FROM (
         SELECT `group`, topic, count(*) AS queues, max(lag) AS largest_lag,
-               coalesce(try_sum(lag), 9223372036854775807) AS lag, min(store_timestamp) AS oldest_unread_ms
-        FROM (SELECT *, IF(lag > 0, max_offset - lag, NULL) AS queue_offset FROM consumer_progress)
+               coalesce(try_sum(lag), 9223372036854775807) AS lag, min(store_timestamp) AS oldest_unread_ms,
+               bool_or(reads_ahead) AS reads_ahead
+        FROM (
+            SELECT *, IF(lag > 0, IF(reads_ahead, next_offset, max_offset - lag), NULL) AS queue_offset
+            FROM consumer_progress
+            LEFT JOIN (SELECT DISTINCT `group`, topic, queue_id, true AS reads_ahead FROM key_positions)
+                USING (`group`, topic, queue_id)
+        )
         LEFT JOIN consume_queue USING (topic, queue_id, queue_offset)
         GROUP BY `group`, topic
     ) LEFT JOIN (
@@ -118,6 +127,7 @@ def groups(
     now_ms: int,
     stops: Mapping[str, GroupStop],
     skipped: Sequence[tuple[str, str, int]],
+    keys: Sequence[LaggingKey],
 ) -> Section:
     result = found["lag"]
     own = [row for row in result.rows if not _is_system_reader(row)]
@@ -150,10 +160,12 @@ def groups(
     tables = with_rows_folded(shown, "System groups and idle retry topics", _is_system_reader)
     if stops:
         tables.insert(0, _stops_table(stops))
+    if keys:
+        tables.append(_keys_table(keys))
     if skipped:
         tables.append(_skipped_table(skipped))
     charts = (chart,) if behind else ()
-    warnings = _late_groups(behind, now_ms, stops)
+    warnings = _late_groups(behind, now_ms, stops, {key.group for key in keys})
     return Section("groups", "Groups", lead, [result.query], (), charts, tables, warnings)
 
 
@@ -164,6 +176,18 @@ def _stops_table(stops: Mapping[str, GroupStop]) -> ReportTable:
     ]
     columns = (ReportColumn("group", "Group"), ReportColumn("advice", "How to continue", "advice"))
     return ReportTable("Paused and held groups", columns, rows, None)
+
+
+def _keys_table(keys: Sequence[LaggingKey]) -> ReportTable:
+    columns = (
+        ReportColumn("behind", "Messages behind", "count"),
+        ReportColumn("group", "Group"),
+        ReportColumn("property", "Property"),
+        ReportColumn("value", "Key"),
+        ReportColumn("held_until_ms", "Held until, UTC", "moment"),
+    )
+    rows = [asdict(key) | {"value": key.value or f"({key.remark})"} for key in keys]
+    return ReportTable(KEYS_TITLE, columns, rows, None)
 
 
 def _skipped_table(skipped: Sequence[tuple[str, str, int]]) -> ReportTable:
@@ -177,18 +201,23 @@ def _skipped_table(skipped: Sequence[tuple[str, str, int]]) -> ReportTable:
 
 
 def _late_groups(
-    behind: Sequence[Mapping[str, Any]], now_ms: int, stops: Mapping[str, GroupStop]
+    behind: Sequence[Mapping[str, Any]],
+    now_ms: int,
+    stops: Mapping[str, GroupStop],
+    with_keys: Collection[str],
 ) -> list[str | Advice]:
     """Warn of the groups that are at least LATE_MS behind, the furthest first. A pause or hold is named as the cause."""
     known = [row for row in behind if row["oldest_unread_ms"] is not None]
     running: list[str] = []
+    by_key: list[str] = []
     stopped: dict[str, Advice] = {}
     for row in sorted(known, key=lambda row: row["oldest_unread_ms"]):
         group, age_ms = row["group"], now_ms - row["oldest_unread_ms"]
         if age_ms < LATE_MS:
             break
         if (stop := stops.get(group)) is None:
-            running.append(f"{group} ({duration(age_ms)} on {row['topic']})")
+            late = by_key if group in with_keys else running
+            late.append(f"{group} ({duration(age_ms)} on {row['topic']})")
         elif group not in stopped:
             text = f"Group {group} is {duration(age_ms)} behind on {row['topic']}, and is {stop.label}. {stop.advice}"
             stopped[group] = Advice(text, stop.commands)
@@ -196,6 +225,11 @@ def _late_groups(
     if running:
         warnings.append(
             f"Groups are behind: {listed(running, GROUPS_NAMED)}. Check that their consumers run."
+        )
+    if by_key:
+        warnings.append(
+            f"Some keys are behind in {listed(by_key, GROUPS_NAMED)}; the other keys may be up to date. See "
+            f'"{KEYS_TITLE}". If no key advances, check that the consumers run.'
         )
     warnings += list(stopped.values())[:GROUPS_NAMED]
     if others := list(stopped)[GROUPS_NAMED:]:

@@ -8,6 +8,7 @@ from pyspark.sql import Row
 
 from commitlake.pipelines.formatting import moment
 from commitlake.pipelines.reading.query.holds import PAUSED, GroupState, held_queues, stopped_groups
+from commitlake.pipelines.reading.query.key_positions import read_key_positions
 from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX
 from commitlake.pipelines.storage.store.role import master_of
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -39,7 +40,13 @@ def read_stops(snapshot: Snapshot, now_ms: int) -> dict[str, GroupStop]:
     def stop_of(group: str, state: GroupState) -> GroupStop:
         if state.name == PAUSED:
             return describe_stop(uri, group, state)
-        offsets = snapshot.rows(CONSUMER_OFFSETS, group=group)
+        # If the group has read beyond its offset, a reset to that offset would repeat messages.
+        ahead = {each.queue for each in read_key_positions(snapshot, group)}
+        offsets = [
+            row
+            for row in snapshot.rows(CONSUMER_OFFSETS, group=group)
+            if (row.topic, row.queue_id) not in ahead
+        ]
         return describe_stop(uri, group, state, held_queues(snapshot, group, now_ms), offsets)
 
     return {group: stop_of(group, state) for group, state in stopped.items()}

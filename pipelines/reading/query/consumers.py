@@ -6,7 +6,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.reading.query.holds import GroupState, stopped_groups
 from commitlake.pipelines.reading.query.skipped import count_skipped
-from commitlake.pipelines.storage.encodings.retry_positions import IS_CLIENT_SQL
+from commitlake.pipelines.storage.encodings.retry_positions import IS_CLIENT_SQL, SURVEYED_QUEUES_SQL
 from commitlake.pipelines.storage.encodings.waits import ATTEMPTS_SQL
 from commitlake.pipelines.storage.metadata.groups import read_groups
 from commitlake.pipelines.storage.metadata.new_subscriptions import new_subscriptions
@@ -16,12 +16,17 @@ from commitlake.pipelines.storage.rocketmq.times import timestamp_sql
 from commitlake.pipelines.storage.store.leases import queue_holders
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.views.groups import ERASED_IN_QUEUES_SQL, LAG_SQL
+from commitlake.pipelines.storage.views.fronts import (
+    CLIENTS_SQL,
+    ERASED_IN_QUEUES_SQL,
+    LAG_SQL,
+    UNREAD_RETRIES_SQL,
+)
 from commitlake.pipelines.storage.views.read import ViewReader
-from commitlake.pipelines.storage.views.retries import RETRY_BACKLOG_SQL
 from commitlake.pipelines.storage.views.topics import QUEUE_ENDS
+from commitlake.pipelines.storage.views.view import View
 from commitlake.pipelines.times import system_time_ms
-from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, ERASURES, IN_FLIGHT, SUBSCRIPTIONS
+from commitlake.schemas import CONSUMER_OFFSETS, IN_FLIGHT, KEY_POSITIONS, SUBSCRIPTIONS
 from commitlake.schemas.table import columns
 
 _HOLDERS = columns(
@@ -47,12 +52,19 @@ def consumer_status(snapshot: Snapshot, group: str, now_ms: int | None = None) -
     names the consumer whose lease on the queue is valid at `now_ms`, by default now. The group's `state` is `active`,
     `paused` or `held`, and `held_until` is the end of its hold. For a queue without an offset, `next_offset` is where the
     group would start it, and `generation` and `committed_time` are null. `skipped` counts by reason the messages that the
-    whole group has passed without a call.
+    whole group has passed without a call. With `fair_by`, `next_offset` is the first unfinished message, and `lag`
+    leaves out the finished messages after it.
     """
     queue = ["topic", "queue_id"]
     # Read before the log, so that a running group's offsets are not beyond the queues' ends.
+    positions = snapshot.read(KEY_POSITIONS, group=group)
     offsets = snapshot.read(CONSUMER_OFFSETS).where(F.col("group") == group)
-    ends = ViewReader(snapshot).evaluate(QUEUE_ENDS)
+    reader = ViewReader(snapshot, {CONSUMER_OFFSETS.name: offsets, KEY_POSITIONS.name: positions})
+    ends = reader.evaluate(QUEUE_ENDS)
+    erased, surveyed, retries, clients = (
+        reader.evaluate(View("lag", "A part of the group's lag.", text))
+        for text in (ERASED_IN_QUEUES_SQL, SURVEYED_QUEUES_SQL, UNREAD_RETRIES_SQL, CLIENTS_SQL)
+    )
     unstarted = frame_of(snapshot.store.spark, _queues_without_offset(snapshot, group), _UNSTARTED)
     subscriptions = snapshot.read(SUBSCRIPTIONS).where(F.col("group") == group)
     # A batch fails as a whole, so the queue is blocked at its first message.
@@ -68,32 +80,29 @@ def consumer_status(snapshot: Snapshot, group: str, now_ms: int | None = None) -
     )
     # The group's filter does not apply to retries (docs/rocketmq/consume-filter-ha.md 2.1).
     is_retry = F.col("topic") == retry_topic(group)
-    erased = snapshot.store.spark.sql(
-        ERASED_IN_QUEUES_SQL, commitlog=snapshot.read(COMMITLOG), erasures=snapshot.read(ERASURES)
-    ).toDF(*queue, "erased")
-    backlog = snapshot.store.spark.sql(
-        RETRY_BACKLOG_SQL, consumer_offsets=offsets, commitlog=snapshot.read(COMMITLOG)
-    ).toDF(*queue, "surveyed_to", "unread_surveyed")
     now_ms = system_time_ms() if now_ms is None else now_ms
     leased = queue_holders(snapshot, group, now_ms)
     state = stopped_groups(snapshot, now_ms).get(group, GroupState())
     holders = frame_of(snapshot.store.spark, [(*key, name) for key, name in leased.items()], _HOLDERS)
     skipped = [F.lit(value) for name, *entry in count_skipped(snapshot) if name == group for value in entry]
-    lag = F.expr(LAG_SQL) + F.coalesce("unread_surveyed", F.lit(0))
     return (
-        offsets.where(IS_CLIENT_SQL)
+        clients.where(IS_CLIENT_SQL)
         .unionByName(unstarted, allowMissingColumns=True)
         .join(ends, queue, "left")
         .withColumn("next_offset", F.expr("coalesce(next_offset, IF(starts_at_end, max_offset, min_offset))"))
-        .join(backlog, queue, "left")
+        .join(surveyed.drop("lowest_offset", "behind").toDF(*queue, "surveyed_to"), queue, "left")
+        .join(retries.toDF(*queue, "unread_surveyed"), queue, "left")
         .withColumns(
-            {"committed": F.col("next_offset"), "next_offset": F.coalesce("surveyed_to", "next_offset")}
+            {
+                "committed": F.col("next_offset"),
+                "next_offset": F.coalesce("surveyed_to", "front", "next_offset"),
+            }
         )
         # As in `consumer_progress`, for a group that is ahead of dispatch.
         .withColumn("max_offset", F.expr("IF(next_offset > max_offset, log_offset, max_offset)"))
         .join(subscriptions.select("topic", "expression_type", "expression"), "topic", "left")
         .join(waiting, queue, "left")
-        .join(erased, queue, "left")
+        .join(erased.toDF(*queue, "erased"), queue, "left")
         .join(holders, ["client_id", *queue], "left")
         .withColumn("held_until_ms", F.lit(state.held_until_ms).cast("long"))
         .select(
@@ -104,7 +113,7 @@ def consumer_status(snapshot: Snapshot, group: str, now_ms: int | None = None) -
             F.when(is_retry, "*").otherwise(F.col("expression")).alias("expression"),
             F.col("committed").alias("next_offset"),
             "max_offset",
-            F.when(F.col("max_offset").isNotNull(), lag).otherwise(0).alias("lag"),
+            F.when(F.col("max_offset").isNotNull(), F.expr(LAG_SQL)).otherwise(0).alias("lag"),
             "generation",
             F.expr(timestamp_sql("committed_timestamp")).alias("committed_time"),
             "waits_at",

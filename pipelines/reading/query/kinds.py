@@ -1,7 +1,7 @@
 """The kinds of `query`: the options that each accepts and the function that answers it."""
 
 from collections.abc import Callable
-from dataclasses import dataclass, fields, replace
+from dataclasses import asdict, dataclass, fields, replace
 from enum import StrEnum
 from typing import Any
 
@@ -15,6 +15,7 @@ from commitlake.pipelines.reading.query.broker_index import (
     broker_messages_by_key,
 )
 from commitlake.pipelines.reading.query.consumers import consumer_status
+from commitlake.pipelines.reading.query.lagging_keys import lagging_keys
 from commitlake.pipelines.reading.query.lineage import copies_of, with_imported_history
 from commitlake.pipelines.reading.query.lookup import (
     message_at,
@@ -43,6 +44,7 @@ from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.views.answer import LookupResult
 from commitlake.pipelines.storage.views.read import read_view
+from commitlake.pipelines.times import system_time_ms
 
 
 class QueryKind(StrEnum):
@@ -248,10 +250,10 @@ def _consumer_progress(snapshot: Snapshot, request: QueryRequest) -> LookupResul
 
 def _consumer_status(snapshot: Snapshot, request: QueryRequest) -> LookupResult:
     (group,) = request.need("group")
-    return LookupResult(
-        _filter_by_topic(snapshot, request, consumer_status(snapshot, group, request.now_ms)),
-        is_up_to_date(snapshot),
-    )
+    now_ms = system_time_ms() if request.now_ms is None else request.now_ms
+    rows = _filter_by_topic(snapshot, request, consumer_status(snapshot, group, now_ms))
+    keys = [asdict(each) for each in lagging_keys(snapshot, [group], now_ms, request.topic)]
+    return LookupResult(rows, is_up_to_date(snapshot), {"keys": keys} if keys else {})
 
 
 def _trace(snapshot: Snapshot, request: QueryRequest) -> LookupResult:

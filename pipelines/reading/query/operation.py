@@ -1,6 +1,6 @@
 """The query operation: look up messages, queues and consumer groups in a store or a cluster."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from enum import StrEnum
@@ -47,7 +47,10 @@ class QueryResult(OperationResult):
         remark: Why messages are missing or not readable.
         elected: For an `election` query, the id of the replica that would become the master, if any.
         elected_uri: The URI of that replica.
-        brokers: For a query over a cluster, each broker's own `offset` and `remark`, by broker name.
+        brokers: For a query over a cluster, each broker's own `offset`, `remark` and `keys`, by broker name.
+        keys: For a `consumer-status` query of a group with `fair_by`, the ten keys that are furthest behind, and up to ten
+            held keys. Each has `group`, `property`, `value`, the number of messages `behind`, `held_until_ms`, and a
+            `remark` that says why a value is null.
     """
 
     kind: QueryKind = field(metadata=PYTHON_ONLY)
@@ -63,6 +66,7 @@ class QueryResult(OperationResult):
     elected: str | None = field(default=None, metadata=OMIT_IF_NONE)
     elected_uri: str | None = field(default=None, metadata=OMIT_IF_NONE)
     brokers: Mapping[str, Mapping[str, Any]] | None = field(default=None, metadata=OMIT_IF_NONE)
+    keys: Sequence[Mapping[str, Any]] | None = field(default=None, metadata=OMIT_IF_NONE)
 
     def as_dict(self) -> dict[str, Any]:
         """Return the fields that the CLI prints as JSON. `election` includes `elected` and `elected_uri` even if null."""

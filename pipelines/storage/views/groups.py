@@ -1,30 +1,16 @@
 """The view `consumer_progress`: the lag of each consumer group."""
 
-from commitlake.pipelines.storage.encodings.retry_positions import SLOWEST_SQL, SURVEYED_TO_SQL
-from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, PLAIN, TRANSACTION_BITS
+from commitlake.pipelines.storage.encodings.retry_positions import IS_CLIENT_SQL, SLOWEST_SQL, SURVEYED_TO_SQL
 from commitlake.pipelines.storage.rocketmq.names import DEAD_LETTER_PREFIX, FIRST_GROUPS, RETRY_PREFIX
-from commitlake.pipelines.storage.rocketmq.redaction import ERASED_MARK, ROCKETMQ_BITS
-from commitlake.pipelines.storage.views.retries import (
-    POP_RETRY_TOPICS_SQL,
-    UNREAD_SURVEYED_SQL,
+from commitlake.pipelines.storage.views.fronts import (
+    CLIENTS_SQL,
+    ERASED_IN_QUEUES_SQL,
+    LAG_SQL,
+    UNREAD_RETRIES_SQL,
 )
-from commitlake.pipelines.storage.views.topics import QUEUE_ENDS, SLOTS_SQL
+from commitlake.pipelines.storage.views.retries import POP_RETRY_TOPICS_SQL
+from commitlake.pipelines.storage.views.topics import QUEUE_ENDS
 from commitlake.pipelines.storage.views.view import View
-
-# The queue offsets of erased messages, one row per queue. The join lets Spark skip the log if nothing was erased.
-ERASED_IN_QUEUES_SQL = f"""
-    SELECT /*+ MERGE(listed) */ topic AS erased_topic, queue_id AS erased_queue_id,
-           collect_list(struct(queue_offset, {SLOTS_SQL} AS slots)) AS erased
-    FROM {{commitlog}} AS log
-    LEFT SEMI JOIN {{erasures}} AS listed ON listed.physical_offset = log.physical_offset
-    WHERE sys_flag BETWEEN {ERASED_MARK} AND {ERASED_MARK | ROCKETMQ_BITS}
-      AND sys_flag & {TRANSACTION_BITS} IN ({PLAIN}, {COMMITTED})
-    GROUP BY topic, queue_id
-"""
-# The messages from next_offset to max_offset that were not erased, over a left join with ERASED_IN_QUEUES_SQL.
-LAG_SQL = """greatest(coalesce(try_subtract(max_offset, next_offset), 9223372036854775807) - coalesce(aggregate(
-    filter(erased, one -> one.queue_offset >= next_offset AND one.queue_offset < max_offset),
-    0L, (total, one) -> total + one.slots), 0), 0)"""
 
 # The groups that have existed but have no configuration now, as `metadata/deleted_groups.py` defines them.
 DELETED_GROUPS_SQL = f"""
@@ -55,24 +41,27 @@ SUBSCRIBERS_SQL = """
 # offset for any of them. In broadcasting mode the slowest client determines the lag.
 # A queue beyond the read queues appears only while it has lag. No run moves its offset, so expired messages do not count.
 # In a retry queue, the retries that the group has read for one topic do not count, even if another topic is behind.
+# With `fair_by`, the messages that the group has finished beyond its offset do not count.
 # `readers` must not start with a partitioned table: Spark would apply dynamic partition pruning to every branch and fail.
 # Delta runs a job to plan each scan, and Spark would repeat an anti join's scans in every branch of the unions.
-def consumer_progress_sql(queue_ends: str) -> str:
-    """Build the view's text over a relation with the columns of QUEUE_ENDS.
+def consumer_progress_sql(queue_ends: str, clients: str = f"({CLIENTS_SQL})") -> str:
+    """Build the view's text over relations with the columns of QUEUE_ENDS and CLIENTS_SQL.
 
     A running group can be ahead of dispatch. Its queue then ends with the log, instead of at the last dispatched message.
     """
     return f"""
 WITH committed AS (
-    SELECT `group`, topic, queue_id, {SLOWEST_SQL} AS next_offset, {SURVEYED_TO_SQL} AS surveyed_to
-    FROM {{consumer_offsets}} AS offset
+    SELECT `group`, topic, queue_id, {SLOWEST_SQL} AS next_offset, {SURVEYED_TO_SQL} AS surveyed_to,
+           min_by(struct(coalesce(front, next_offset) AS front, coalesce(waiting, 0) AS waiting),
+                  coalesce(front - waiting, next_offset)) FILTER (WHERE {IS_CLIENT_SQL}) AS slowest
+    FROM {clients} AS offset
     GROUP BY `group`, topic, queue_id
 ),
 readers AS (
     SELECT `group`, concat('{RETRY_PREFIX}', `group`) AS topic, false AS lists_empty, false AS starts_at_end
     FROM {{subscription_groups}} AS known_group
     UNION ALL
-    SELECT DISTINCT `group`, topic, true, false FROM committed
+    SELECT DISTINCT `group`, topic, true, false FROM {{consumer_offsets}} AS offset
     UNION ALL
     SELECT pop_group, pop_topic, false, false FROM ({POP_RETRY_TOPICS_SQL}) AS pop
     UNION ALL
@@ -82,32 +71,29 @@ readers AS (
 queues AS (
     SELECT `group`, topic, queue_id,
            coalesce(max(min_offset), 0) AS min_offset,
-           coalesce(IF(max(greatest(next_offset, surveyed_to)) > max(max_offset), max(log_offset), max(max_offset)), 0)
+           coalesce(IF(max(greatest(front, surveyed_to)) > max(max_offset), max(log_offset), max(max_offset)), 0)
                AS max_offset,
            coalesce(max(next_offset), IF(bool_and(starts_at_end), max(max_offset), max(min_offset)), 0)
                AS committed_offset,
-           max(surveyed_to) AS surveyed_to
+           max(surveyed_to) AS surveyed_to, max(front) AS front, coalesce(max(waiting), 0) AS left_behind
     FROM (
         SELECT `group`, readers.topic, queue_id, min_offset, max_offset, log_offset, CAST(NULL AS BIGINT) AS next_offset,
-               CAST(NULL AS BIGINT) AS surveyed_to, starts_at_end
+               CAST(NULL AS BIGINT) AS surveyed_to, CAST(NULL AS BIGINT) AS front, 0L AS waiting, starts_at_end
         FROM readers
         JOIN {queue_ends} AS status ON status.topic = readers.topic AND (lists_empty OR max_offset > 0)
         UNION ALL
-        SELECT `group`, topic, queue_id, NULL, NULL, NULL, next_offset, surveyed_to, false FROM committed
+        SELECT `group`, topic, queue_id, NULL, NULL, NULL, next_offset, surveyed_to, slowest.*, false FROM committed
     ) AS positions
     GROUP BY `group`, topic, queue_id
 ),
 unread AS (
     SELECT queues.*, config.topic IS NULL AS is_read,
-           greatest(committed_offset, IF(config.topic IS NULL, surveyed_to, min_offset)) AS next_offset,
-           coalesce(unread_surveyed, 0) AS unread_surveyed
+           greatest(committed_offset, front, IF(config.topic IS NULL, surveyed_to, min_offset)) AS next_offset,
+           least(left_behind, IF(config.topic IS NULL, NULL, greatest(try_subtract(front, min_offset), 0))) AS waiting,
+           unread_surveyed
     FROM queues
     LEFT JOIN ({DELETED_GROUPS_SQL}) AS deleted ON deleted_group = `group`
-    LEFT JOIN (
-        SELECT topic AS retry_topic, queue_id AS retry_queue_id, count(*) AS unread_surveyed
-        FROM ({UNREAD_SURVEYED_SQL}) AS retry
-        GROUP BY topic, queue_id
-    ) AS backlog
+    LEFT JOIN ({UNREAD_RETRIES_SQL}) AS backlog
         ON retry_topic = queues.topic AND retry_queue_id = queue_id AND queues.topic = concat('{RETRY_PREFIX}', `group`)
     LEFT JOIN {{topics}} AS config
         ON config.topic = queues.topic AND queue_id >= read_queue_nums AND NOT startswith(queues.topic, '{RETRY_PREFIX}')
@@ -115,7 +101,7 @@ unread AS (
 )
 SELECT `group`, topic, queue_id, max_offset, committed_offset AS next_offset, lag
 FROM (
-    SELECT /*+ MERGE(gone) */ unread.*, {LAG_SQL} + unread_surveyed AS lag
+    SELECT /*+ MERGE(gone) */ unread.*, {LAG_SQL} AS lag
     FROM unread
     LEFT JOIN ({ERASED_IN_QUEUES_SQL}) AS gone ON erased_topic = unread.topic AND erased_queue_id = unread.queue_id
 ) AS progress

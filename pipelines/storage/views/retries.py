@@ -65,14 +65,6 @@ UNREAD_SURVEYED_SQL = f"""
        AND queue_offset >= lowest_offset AND queue_offset < surveyed_to
        AND exists(behind, one -> one.origin = retry_origin AND one.next_offset <= queue_offset)
 """
-# For each queue of SURVEYED_QUEUES_SQL, `unread_surveyed` counts the rows of UNREAD_SURVEYED_SQL.
-RETRY_BACKLOG_SQL = f"""
-    SELECT surveyed_topic, surveyed_queue_id, surveyed_to, coalesce(retries, 0) AS unread_surveyed
-    FROM ({SURVEYED_QUEUES_SQL}) AS surveyed
-    LEFT JOIN (
-        SELECT topic, queue_id, count(*) AS retries FROM ({UNREAD_SURVEYED_SQL}) AS unread GROUP BY topic, queue_id
-    ) AS counted ON topic = surveyed_topic AND queue_id = surveyed_queue_id
-"""
 
 # The possible POP retry topics, with their groups. `%RETRY%a_b` cannot be split by its name alone: it belongs to group `a`
 # if that group has offsets for topic `b`, unless there is a group `a_b`, or was one that left its dead-letter topic.
