@@ -43,9 +43,9 @@ from commitlake.pipelines.storage.store.progress import followed_rows, last_deri
 from commitlake.pipelines.storage.store.row_filter import RowFilter, between, one_of
 from commitlake.pipelines.storage.store.scratch import Scratch, in_bulk
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.views.read import ViewReader, tables_under
+from commitlake.pipelines.storage.views.read import POSITION_TABLES, ViewReader, tables_under
 from commitlake.pipelines.storage.views.states import MESSAGE_STATES, STATE_FACTS, State
-from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, FINISHED_AHEAD, MESSAGE_INDEX
+from commitlake.schemas import COMMITLOG, MESSAGE_INDEX
 
 # Up to this many messages, the driver gives their records to a plan of the view that is analyzed only once.
 FEW_MESSAGES = 500
@@ -86,8 +86,7 @@ def named_states(
     """
     _commit_offsets.get()()
     snapshot, spark = scratch.store.snapshot(), scratch.store.spark
-    # If either were newer than the log, a failed message would look consumed.
-    for table in (CONSUMER_OFFSETS, FINISHED_AHEAD):
+    for table in POSITION_TABLES:
         snapshot.version(table)
     origin, is_timer = (
         F.col("record_origin"),

@@ -14,7 +14,10 @@ from commitlake.pipelines.monitoring.ui.positions import ReadPositions
 from commitlake.pipelines.monitoring.ui.records import RECORD_COLUMNS
 from commitlake.pipelines.monitoring.ui.request import GROUP_VIEWS, UNREAD, SearchRequest
 from commitlake.pipelines.monitoring.ui.states import read_states
+from commitlake.pipelines.reading.query.key_positions import is_unfinished, read_key_positions
 from commitlake.pipelines.reading.query.lookup import rows_with_key
+from commitlake.pipelines.storage.encodings.key_positions import KeyPositions, ReadQueue
+from commitlake.pipelines.storage.encodings.retry_positions import is_position_row
 from commitlake.pipelines.storage.rocketmq.message_ids import is_message_id, message_id, offset_of_id
 from commitlake.pipelines.storage.rocketmq.names import (
     DEAD_LETTER_PREFIX,
@@ -37,7 +40,7 @@ from commitlake.pipelines.storage.views.histories import CANCELS
 from commitlake.pipelines.storage.views.read import ViewReader
 from commitlake.pipelines.storage.views.retries import retry_origin_sql
 from commitlake.pipelines.storage.views.states import State
-from commitlake.schemas import COMMITLOG
+from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS
 
 # A body search has no index, so it reads at most this many of the newest records that meet the other conditions.
 MAX_SCANNED_BODIES = 100_000
@@ -148,7 +151,7 @@ def _in_view(snapshot: Snapshot, view: str, request: SearchRequest) -> DataFrame
 
 
 def _unread(snapshot: Snapshot, request: SearchRequest, positions: ReadPositions) -> DataFrame:
-    """Return the records in a topic's queues from a group's offsets on."""
+    """Return the records in a topic's queues that a group has yet to finish."""
     topic, group = request.topic, request.group
     assert topic is not None, "a request for unread messages has a topic"
     assert group is not None, "and a group"
@@ -161,7 +164,34 @@ def _unread(snapshot: Snapshot, request: SearchRequest, positions: ReadPositions
             behind = {name: F.lit(offset) for name, offset in retries.behind.items()}
             starts[queue] = _looked_up(behind, origin, retries.surveyed_to)
     is_unread = F.col("queue_offset") >= _looked_up(starts, F.col("queue_id"), 0)
+    is_unread &= _is_left_behind(snapshot, group, topic, origin)
     return snapshot.read(COMMITLOG).alias("log").where((F.col("topic") == topic) & is_unread & has_content())
+
+
+def _is_left_behind(snapshot: Snapshot, group: str, topic: str, origin: Column) -> Column:
+    """Match the records from the slowest offset on, except those that all clients have finished below their fronts."""
+    ahead = {
+        queue: each for queue, each in read_key_positions(snapshot, group).items() if queue.topic == topic
+    }
+    if not ahead:
+        return F.lit(True)
+    for row in snapshot.rows(CONSUMER_OFFSETS, group=group, topic=topic):
+        if not is_position_row(row):
+            ahead.setdefault(ReadQueue(topic, row.queue_id, row.client_id), KeyPositions(row.next_offset))
+    condition = F.lit(False)
+    for client_id in {queue.client_id for queue in ahead}:
+        own = [queue for queue in ahead if queue.client_id == client_id]
+        indexes = (
+            F.when(
+                (F.col("queue_id") == queue.queue_id) & (origin == queue.origin if queue.origin else True),
+                number,
+            )
+            for number, queue in enumerate(own)
+        )
+        condition |= is_unfinished(
+            [*map(ahead.__getitem__, own), KeyPositions(0)], F.coalesce(*indexes, F.lit(len(own)))
+        )
+    return condition
 
 
 def _looked_up(offsets: Mapping[Any, Column], key: Column, default: int) -> Column:

@@ -13,6 +13,7 @@ from commitlake.pipelines.storage.metadata.groups import read_groups
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX, dead_letter_topic
 from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.views.read import POSITION_TABLES
 from commitlake.schemas import CONSUMER_OFFSETS
 
 
@@ -38,6 +39,8 @@ class ReadPositions:
 
         A consumer appends a retry before it commits its offset. Newer offsets would show a failed message as consumed.
         """
+        for table in POSITION_TABLES:
+            snapshot.version(table)
         offsets: dict[str, dict[str, dict[int, int]]] = {}
         for (group, topic, queue_id), offset in slowest_offsets(snapshot.rows(CONSUMER_OFFSETS)).items():
             offsets.setdefault(topic, {}).setdefault(group, {})[queue_id] = offset

@@ -41,10 +41,11 @@ from commitlake.pipelines.storage.views.waiting import property_sql
 
 CANCELS = "TIMER_DEL_UNIQKEY"
 # Starts a new method in the generated code, as `split_method` does, so that each is small enough for the JIT compiler.
-NEW_METHOD = "LATERAL VIEW explode(array(0)) AS new_method"
+NEW_METHOD = "LATERAL VIEW explode(array(0)) t AS new_method"
 
 # Delta treats IN as the range from its lowest to its highest value, which would include most topics.
 _IS_HELD = "(" + " OR ".join(f"topic = '{topic}'" for topic in HOLDING_TOPICS) + ")"
+_NEEDS_PROPERTIES = f"is_held OR startswith(topic, '{RETRY_PREFIX}')"
 _IS_NO_MARKER = f"topic <> '{OP_TOPIC}' AND topic <> '{CANCELLATION_TOPIC}'"
 _CANCELS_NO_TIMER = f"(topic <> '{TIMER_TOPIC}' OR {property_sql(CANCELS)} IS NULL)"
 
@@ -62,9 +63,9 @@ _EVENT = {
     **{name: name for name in ("physical_offset", "topic", "queue_id", "queue_offset", "store_timestamp")},
     **{name: name for name in ("reconsume_times", "due_ms", "source_offset", "purpose", "claim")},
     "origin": "coalesce(origin_offset, physical_offset)",
-    "kind": f"""CASE WHEN {_IS_HELD} THEN 'held' WHEN topic = '{OP_TOPIC}' THEN 'marker'
+    "kind": f"""CASE WHEN is_held THEN 'held' WHEN topic = '{OP_TOPIC}' THEN 'marker'
         WHEN startswith(topic, '{DEAD_LETTER_PREFIX}') THEN 'dead' ELSE 'queued' END""",
-    "properties": f"IF({_IS_HELD} OR startswith(topic, '{RETRY_PREFIX}'), properties, NULL)",
+    "properties": f"IF({_NEEDS_PROPERTIES}, properties, NULL)",
     "has_content": HAS_CONTENT_SQL,
     "is_erased": f"sys_flag BETWEEN {ERASED_MARK} AND {ERASED_MARK | ROCKETMQ_BITS}",
     "is_imported": IS_IMPORTED_SQL,
@@ -91,6 +92,14 @@ def last_sql(condition: str, array: str = "events") -> str:
 def bound_to_sql(name: str, value: str, body: str) -> str:
     """Evaluate `body` with a variable, which hides any column of its name."""
     return f"transform(array({value}), {name} -> {body})[0]"
+
+
+def analyzed_apart_sql(expression: str) -> str:
+    """Put an expression with nested lambdas in a subquery, which the optimizer inlines again.
+
+    The analyzer gives up after 100 passes over a query, and needs several per lambda. A subquery has passes of its own.
+    """
+    return f"(SELECT {expression})"
 
 
 def skip_mark_sql(group: str) -> str:
@@ -161,21 +170,21 @@ _LINKED = f"""
                            {_IS_FINISHED} AS is_finished, marked IS NOT NULL AS is_marked
                     FROM (
                         SELECT *, (SELECT map_from_entries(collect_list(struct(follower, position)))
-                                   FROM {{floors}} AS floor) AS floors
+                                   FROM {{floors}}) AS floors
                         FROM record AS log
-                        WHERE (origin_offset IS NOT NULL OR {IS_FROM_BROKER_SQL}) AND {_IS_NO_MARKER} AND {_CANCELS_NO_TIMER}
+                        WHERE (origin_offset IS NOT NULL OR is_from_broker) AND {_IS_NO_MARKER} AND cancels_no_timer
                           AND (origin_offset < (SELECT min(segment) FROM log)
-                               OR origin_offset IS NULL AND {IS_FROM_BROKER_SQL})
+                               OR origin_offset IS NULL AND is_from_broker)
                     ) AS log
                     LEFT JOIN (
-                        SELECT DISTINCT marked FROM log LATERAL VIEW explode({MARKED_OFFSETS_SQL}) AS marked
+                        SELECT DISTINCT marked FROM log LATERAL VIEW explode({MARKED_OFFSETS_SQL}) t AS marked
                         WHERE topic = '{OP_TOPIC}' AND {IS_IMPORTED_SQL}
                     ) AS marker ON marked = queue_offset AND topic = '{HALF_TOPIC}' AND {IS_IMPORTED_SQL}
-                ) AS unowned
+                )
                 LEFT JOIN pop ON pop_topic = topic
             ) AS log
-        ) AS keyed
-    ) AS numbered
+        )
+    )
     WINDOW message AS (PARTITION BY link, IF(origin_offset IS NULL, home, NULL), send_number)"""
 
 
@@ -189,16 +198,19 @@ def _sources_sql(event: dict[str, str]) -> str:
         return f"""
     SELECT physical_offset, {topic} AS topic, store_timestamp, {_LABEL_NAMES}, event
     FROM record AS log
-    WHERE origin_offset IS NULL AND NOT {IS_FROM_BROKER_SQL} AND {condition}"""
+    WHERE origin_offset IS NULL AND NOT is_from_broker AND {condition}"""
 
     labels = ", ".join(f"{value} AS {name}" for name, value in _LABELS.items())
     return f"""
-log AS (SELECT * FROM {{commitlog}} AS log),
+log AS (
+    SELECT *, {_IS_HELD} AS is_held, {IS_FROM_BROKER_SQL} AS is_from_broker, {_CANCELS_NO_TIMER} AS cancels_no_timer
+    FROM {{commitlog}} AS log
+),
 record AS (SELECT *, {labels}, {_struct(event)} AS event FROM log),
 pop AS ({POP_RETRY_TOPICS_SQL}),
 original AS (
-    {originals("topic", f"NOT {_IS_HELD} AND topic <> '{OP_TOPIC}'")}
-    UNION ALL {originals(f"coalesce({property_sql('REAL_TOPIC')}, topic)", f"{_IS_HELD} AND {_CANCELS_NO_TIMER}")}
+    {originals("topic", f"NOT is_held AND topic <> '{OP_TOPIC}'")}
+    UNION ALL {originals(f"coalesce({property_sql('REAL_TOPIC')}, topic)", "is_held AND cancels_no_timer")}
 ),
 linked AS ({_LINKED})"""
 
@@ -224,11 +236,11 @@ FROM (SELECT {_FIRST_COLUMNS} FROM original UNION ALL SELECT {_FIRST_COLUMNS} FR
 )
 
 # Every `root` in `linked` is below this offset.
-_LINKED_END = f"""(
+_LINKED_END = """(
     SELECT coalesce(max(bound), 0) FROM (
         SELECT min(segment) AS bound FROM log
-        UNION ALL SELECT max(physical_offset) + 1 FROM log WHERE {IS_FROM_BROKER_SQL}
-    ) AS bounds)"""
+        UNION ALL SELECT max(physical_offset) + 1 FROM log WHERE is_from_broker
+    ))"""
 # Two maps by topic. With joins instead, each message's events would have to be exploded, shuffled and collected again.
 # A lambda cannot contain a subquery, so they are columns. Each must be used only once, so that Spark inlines it instead of
 # copying it into every row.
@@ -237,13 +249,13 @@ _GROUPS = f"""
     (SELECT map_from_entries(collect_list(struct(topic, readers))) FROM (
         SELECT topic, collect_set(`group`) AS readers
         FROM (
-            SELECT `group`, topic FROM {{consumer_offsets}} AS offsets
-            UNION ALL SELECT `group`, topic FROM ({SUBSCRIBERS_SQL}) AS subscriber WHERE NOT starts_at_end
-        ) AS reader
-        LEFT JOIN ({DELETED_GROUPS_SQL}) AS deleted ON deleted_group = `group`
+            SELECT `group`, topic FROM {{consumer_offsets}}
+            UNION ALL SELECT `group`, topic FROM ({SUBSCRIBERS_SQL}) WHERE NOT starts_at_end
+        )
+        LEFT JOIN ({DELETED_GROUPS_SQL}) ON deleted_group = `group`
         WHERE deleted_group IS NULL AND topic IS NOT NULL
         GROUP BY topic
-    ) AS reading) AS topic_readers"""
+    )) AS topic_readers"""
 
 
 def _decoded_sql(fields: Iterable[str]) -> str:
@@ -277,7 +289,9 @@ def histories_sql(rejected_by: str) -> str:
             watermark, marked, or in a topic that the broker has deleted (`is_finished`).
             A retry has the topic in which it failed (`retried_topic`).
     """
-    event = _EVENT | {"rejected_by": rejected_by}
+    # Any record's properties may contain a key. They are shuffled with it only while some group has left a key behind.
+    properties = f"IF({_NEEDS_PROPERTIES} OR EXISTS (SELECT 1 FROM {{key_positions}}), properties, NULL)"
+    event = _EVENT | {"properties": properties, "rejected_by": rejected_by}
     is_cancellation = f"topic = '{CANCELLATION_TOPIC}'"
     # NEW_METHOD keeps Spark from planning the subqueries of _GROUPS once per branch of the union.
     return f"""
@@ -288,10 +302,10 @@ later AS (
         SELECT origin_offset, IF({is_cancellation}, NULL, event) AS event,
                IF({is_cancellation}, struct(claim AS name, source_offset, 0L AS generation, '' AS reason), NULL) AS mark
         FROM record WHERE origin_offset IS NOT NULL
-        UNION ALL SELECT origin_offset, {_struct(_FAILURE)}, NULL FROM {{failures}} AS failure
+        UNION ALL SELECT origin_offset, {_struct(_FAILURE)}, NULL FROM {{failures}}
         UNION ALL SELECT origin_offset, NULL, struct({skip_mark_sql("`group`")} AS name, source_offset, generation, reason)
-        FROM {{skips}} AS skip
-    ) AS later_event
+        FROM {{skips}}
+    )
     GROUP BY origin_offset
 ),
 joined AS (
@@ -308,6 +322,7 @@ joined AS (
     GROUP BY 1, 2, 3
 ),
 history AS (
-    SELECT {_FIRST_COLUMNS}, origin, marks, is_marked, transform(events, log -> {_decoded_sql(event)}) AS events
-    FROM (SELECT *, {_GROUPS} FROM joined {NEW_METHOD}) AS with_groups
+    SELECT {_FIRST_COLUMNS}, origin, marks, is_marked,
+           {analyzed_apart_sql(f"transform(events, log -> {_decoded_sql(event)})")} AS events
+    FROM (SELECT *, {_GROUPS} FROM joined {NEW_METHOD})
 )"""

@@ -7,11 +7,11 @@ from commitlake.pipelines.storage.encodings.retry_positions import IS_CLIENT_SQL
 from commitlake.pipelines.storage.rocketmq.settings import LONG_MAX
 
 # Aggregates the rows of `offsets_with_ranges_sql` for one group and queue. Each client's ranges stay in order.
-RANGES_SQL = f"sort_array(flatten(collect_list(ranges) FILTER (WHERE {IS_CLIENT_SQL})))"
+RANGES_SQL = "sort_array(flatten(collect_list(ranges) FILTER (WHERE is_client)))"
 
 
 def offsets_with_ranges_sql(selection_sql: Callable[[str], str]) -> str:
-    """Select `consumer_offsets` with `ranges`: a client's history without a void row, and then its current range.
+    """Select `consumer_offsets` with `is_client` and `ranges`: a client's valid history, and then its current range.
 
     Args:
         selection_sql: Builds a range's `selection` from the filter whose columns have a prefix.
@@ -19,18 +19,18 @@ def offsets_with_ranges_sql(selection_sql: Callable[[str], str]) -> str:
     restarts = ", ".join(f"'{cause}'" for cause in RESTARTS)
     return f"""
     SELECT *, filter(coalesce(changes, array()), it -> it.cause NOT IN ({restarts}) OR it.generation < generation) AS valid,
-           try_element_at(valid, -1) AS newest,
+           try_element_at(valid, -1) AS newest, {IS_CLIENT_SQL} AS is_client,
            concat(valid, array(struct({LONG_MAX} AS sequence, NULL AS cause, coalesce(newest.next_offset, 0) AS read_from,
                {LONG_MAX} AS read_to, NULL AS behind, 0L AS next_offset, generation, newest.next AS selection,
                NULL AS next))) AS ranges
-    FROM {{consumer_offsets}} AS offsets
+    FROM {{consumer_offsets}}
     LEFT JOIN (
         SELECT `group`, topic, queue_id, client_id, sort_array(collect_list(struct(
                    sequence, cause, read_from, read_to, map_entries(behind) AS behind, next_offset, generation,
                    {selection_sql("")} AS selection, {selection_sql("next_")} AS next))) AS changes
-        FROM {{offset_history}} AS history
+        FROM {{offset_history}}
         GROUP BY 1, 2, 3, 4
-    ) AS history USING (`group`, topic, queue_id, client_id)"""
+    ) USING (`group`, topic, queue_id, client_id)"""
 
 
 def last_read_sql(offset: str, retried_topic: str) -> str:

@@ -28,7 +28,15 @@ from commitlake.pipelines.storage.views.topics import TOPIC_STATUS
 from commitlake.pipelines.storage.views.traces import MESSAGE_TRACES
 from commitlake.pipelines.storage.views.view import View
 from commitlake.pipelines.storage.views.waiting import HALF_MESSAGES, SCHEDULED_MESSAGES
-from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, STORE_SETTINGS, TABLES_BY_NAME, Table
+from commitlake.schemas import (
+    COMMITLOG,
+    CONSUMER_OFFSETS,
+    FINISHED_AHEAD,
+    KEY_POSITIONS,
+    STORE_SETTINGS,
+    TABLES_BY_NAME,
+    Table,
+)
 
 # In dependency order.
 VIEWS: Mapping[str, View] = {
@@ -48,6 +56,10 @@ VIEWS: Mapping[str, View] = {
     )
 }
 RELATIONS: Mapping[str, Table | View] = {**TABLES_BY_NAME, **VIEWS}
+
+# The tables that show which messages a group has finished. Pin them in this order, and before `failures` and the log, or a
+# failed message could look consumed.
+POSITION_TABLES = (KEY_POSITIONS, CONSUMER_OFFSETS, FINISHED_AHEAD)
 
 BROKER_NAME = "broker_name"
 # In a mapping by broker name, the key of a store that is read on its own rather than as part of a cluster.
@@ -135,7 +147,8 @@ class ViewReader:
     def inputs(self, view: View) -> dict[str, DataFrame]:
         """Return the tables and views that a view reads."""
         # A snapshot pins each table at its first use. In this order, none is ahead of the table that it refers to.
-        names = sorted(view.reads, key=lambda name: (name != CONSUMER_OFFSETS.name, name == COMMITLOG.name))
+        names = [table.name for table in POSITION_TABLES if table.name in view.reads]
+        names += sorted(view.reads, key=lambda name: name == COMMITLOG.name)
         return {name: self.frame(name) for name in names}
 
     def evaluate(self, view: View) -> DataFrame:

@@ -25,7 +25,9 @@ from commitlake.pipelines.storage.views.histories import (
     histories_sql,
 )
 from commitlake.pipelines.storage.views.passage import with_passage_sql
-from commitlake.pipelines.storage.views.text import compact_sql, literal_sql
+from commitlake.pipelines.storage.views.selections import rejects_sql
+from commitlake.pipelines.storage.views.shortening import shortened_sql
+from commitlake.pipelines.storage.views.text import literal_sql
 from commitlake.pipelines.storage.views.view import View
 from commitlake.pipelines.storage.views.waiting import DELAY_LEVELS_SQL, later_levels_sql, property_sql
 
@@ -111,13 +113,12 @@ _RULES = (
     _Rule(State.UNKNOWN, "latest IS NULL", "'its retry is not in the log'", "NULL"),
     _Rule(State.EXPIRED, "NOT latest.has_content", attempts="NULL"),
     _Rule(State.CANCELLED, f"skip_reason = '{SkipReason.CANCELLED}'", attempts=_FAILED_SO_FAR),
-    _Rule(State.SKIPPED, "skip_reason IS NOT NULL",
+    _Rule(State.FILTERED, f"skip_reason = '{SkipReason.FILTERED}'", "'because the group had changed its filter'"),
+    _Rule(State.SKIPPED, f"skip_reason <> '{SkipReason.PASSED}'",
         f"IF(skip_reason = '{SkipReason.TOO_OLD}', 'too old', 'replaced by a newer message')", _FAILED_SO_FAR),
-    _Rule(State.FILTERED, """NOT has_failed
-        AND (selection.type = 'SQL92' AND array_contains(latest.rejected_by, selection.text)
-        OR NOT coalesce(array_contains(selection.tags, tags), selection.tags IS NULL))""",
+    _Rule(State.FILTERED, f"NOT has_failed AND {rejects_sql('selection')}",
         f"concat('because the group selects only ', {literal_sql('“')}, selection.text, {literal_sql('”')})"),
-    _Rule(State.SKIPPED, "passed_by IS NOT NULL",
+    _Rule(State.SKIPPED, "coalesce(passed_by, skip_reason) IS NOT NULL",
         f"IF(passed_by = 'start', {literal_sql("before the group's start")}, 'passed by a reset')", _FAILED_SO_FAR),
     _retrying("failed_in_place > 0 AND is_unread", f"{_FAILED} + failed_in_place", "paused_to_ms", ", blocking its queue"),
     _Rule(State.REDRIVEN, "is_unread AND latest.purpose = 'redrive'", "'not consumed yet'", due_ms="paused_to_ms",
@@ -166,7 +167,7 @@ _IS_DEAD = "it.kind = 'dead' AND it.owner = `group`"
 _IS_READABLE = """it.kind = 'queued' AND NOT it.is_finished
     AND IF(it.owner IS NULL, array_contains(it.readers, `group`), it.owner = `group`)"""
 _LATEST_FIELDS = """origin topic queue_id queue_offset owner purpose reconsume_times has_content
-    is_archived rejected_by retried_topic"""
+    is_archived rejected_by retried_topic properties"""
 _LATER_LEVELS_MS = bound_to_sql(
     "delay_levels", "split(trim(level_setting), ' ')", later_levels_sql(property_sql("TIMING-LIST", "held"))
 )
@@ -194,7 +195,7 @@ def message_states_sql(
         with_facts: Add the columns of STATE_FACTS.
     """
     # Messages that are not timers join the cancellations by their offset. A null key would send them all to one task.
-    return compact_sql(f"""
+    return shortened_sql(f"""
 WITH {histories_sql(rejected_by)},
 message AS (
     SELECT * EXCEPT (topic, new_method), topic AS home, {_PENDING} AS pending, {DELAY_LEVELS_SQL} AS level_setting,
@@ -214,7 +215,7 @@ failed AS (
                struct(it.store_timestamp, it.physical_offset, it.error), NULL))).error AS error
     FROM message
     LATERAL VIEW OUTER explode(array_distinct(flatten(transform(events,
-        it -> IF(it.owner IS NULL, coalesce(it.readers, array()), array(it.owner)))))) AS `group`
+        it -> IF(it.owner IS NULL, coalesce(it.readers, array()), array(it.owner)))))) t AS `group`
 ),
 in_group AS (
     SELECT * EXCEPT (events, new_method), {_newest(_IS_READABLE, _LATEST_FIELDS)} AS latest,
@@ -238,7 +239,7 @@ with_timers AS (
                    {IS_IMPORTED_SQL} AS is_imported
             FROM log
             WHERE topic = '{TIMER_TOPIC}' AND contains(properties, '{CANCELS}') AND {in_slots}
-        ) AS request
+        )
         GROUP BY 1, 2
     ) AS cancel
         ON held.topic = '{TIMER_TOPIC}' AND slot = coalesce(held.due_ms, physical_offset) AND held.due_ms IS NOT NULL
@@ -263,8 +264,8 @@ SELECT
 FROM (
     SELECT *, CASE {" ".join(f"WHEN {rule.condition} THEN {index}" for index, rule in enumerate(_RULES))} END AS rule,
            IF(is_cancelled, NULL, {_by_rule(lambda rule: rule.due_ms, "NULL")}) AS due_ms
-    FROM ({with_passage_sql("with_timers")}) AS passed
-) AS decided {NEW_METHOD}
+    FROM ({with_passage_sql("with_timers")})
+) {NEW_METHOD}
 """)
 
 

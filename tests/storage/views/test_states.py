@@ -3,9 +3,13 @@
 from collections import defaultdict
 from dataclasses import dataclass, field
 
+import numpy as np
 import pytest
+from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
+from commitlake.pipelines.reading.query.key_positions import fair_key
+from commitlake.pipelines.storage.encodings.offset_blocks import to_blocks
 from commitlake.pipelines.storage.rocketmq.names import CANCELLATION_TOPIC
 from commitlake.pipelines.storage.rocketmq.redaction import ERASED_MARK, EXPIRED_MARK
 from commitlake.pipelines.storage.views.read import ViewReader
@@ -112,7 +116,38 @@ def ahead(offset: int, **more) -> dict:
     return row | {"queue_offset": offset, "bits": 1 << offset % 64, **more}
 
 
+def lagging(value: str | None, start: int = 0, end: int = 9, **more) -> dict:
+    """Return a key's range. `key_hash` is its value until `views` hashes it."""
+    row = {"topic": "T#", "queue_id": 0, "client_id": "", "origin": "", "generation": 0, "front": 99}
+    rule = {"property": "TENANT", "expression_type": "TAG", "expression": "*"}
+    return row | rule | {"key_hash": value, "next_offset": start, "end_offset": end} | more
+
+
+def block(offset: int, **more) -> dict:
+    no_key = dict.fromkeys(("property", "expression_type", "expression", "end_offset"))
+    return lagging(None, offset, bits=to_blocks(np.array([offset]))[0][1], **no_key | more)
+
+
+def fair(rows, state, *positions, attempts=None, read=0, **more) -> Case:
+    """Return the case of a group with `fair_by`. A single row is a message of tenant `a` at queue offset 5."""
+    rows = [OF_A | rows] if isinstance(rows, dict) else rows
+    attempts = int(state == "consumed") if attempts is None else attempts
+    return case(rows, state, attempts, read=read, key_positions=list(positions), **more)
+
+
+def retry_of_a(state, attempts, *positions, **more) -> Case:
+    rows, read = [{}, BACKOFF, RETRY | OF_A], {"": 0, "topic": 200, "topic:T#": 2, "topic:X": 0}
+    return fair(rows, state, *positions, attempts=attempts, read=1, retries_read=read, **more)
+
+
+OF_A, HOLD = {"TENANT": "a", "queue_offset": 5}, {"held_until_ms": DUE_MS}
+IN_RETRIES, CLIENTS = {"topic": "%RETRY%g#", "origin": "T#"}, {"x": 0, "y": 0}
 ONLY_A = {"expression_type": "TAG", "expression": "a"}
+NEXT_B = {"next_expression_type": "TAG", "next_expression": "b"}
+A_TO_B = {
+    "subscriptions": subscribed("TAG", "b"),
+    "offset_history": changes(("filter", 99, 99), generation=0, **ONLY_A | NEXT_B),
+}
 CASES = {
     "no group": case([{}], "stored", read=None, group=None),
     "scheduled without a group": case([TIMED], "scheduled", 0, DUE_MS, read=None, group=None),
@@ -196,6 +231,56 @@ CASES = {
     "finished before a reset": case([{}], "waiting", read=0, finished_ahead=ahead(0, generation=-1)),
     "finished by one client": case([{}], "waiting", read={"a": 0, "b": 0}, finished_ahead=ahead(0, client_id="a")),
     "finished ahead, then cancelled": case([{}, FOR_ALL], "consumed", 1, read=0, finished_ahead=ahead(0)),
+    "other key lags": fair({}, "consumed", lagging("b")),
+    "own key lags": fair({}, "waiting", lagging("b"), lagging("a", 5, 6)),
+    "between two ranges": fair({}, "consumed", lagging("a", 0, 5), lagging("a", 6, 9)),
+    "in a second range": fair({}, "waiting", lagging("a", 0, 2), lagging("a", 4, 9)),
+    "at the front": fair({}, "waiting", lagging("b", 0, 5, front=5)),
+    "range below the offset": fair({}, "consumed", lagging("a"), read=6),
+    "front of another queue": fair({"queue_id": 1}, "waiting", lagging("b")),
+    "void front": fair({}, "waiting", lagging("b", generation=-1)),
+    "void range": fair({}, "consumed", lagging("a", generation=-1, **HOLD), lagging("b")),
+    "in a block": fair({}, "waiting", block(5)),
+    "in a block's last bit": fair({"queue_offset": 63}, "waiting", block(63)),
+    "not in a block": fair({}, "consumed", block(4), block(69)),
+    "key without the property": fair([{}], "waiting", lagging(None)),
+    "key with the property": fair({}, "consumed", lagging(None)),
+    "key is the tag": fair({"TAGS": "t"}, "waiting", lagging("a", 0, 2), lagging("t", property="TAGS")),
+    "key of the former property": fair({"TAGS": "t"}, "waiting", lagging("a"), lagging("t", 9, 20, property="TAGS")),
+    "value of another property": fair({"TAGS": "t"}, "consumed", lagging("t"), lagging("a", property="TAGS")),
+    "key with an odd name": fair({"É.\\E(": "ü\x01é"}, "waiting", lagging("ü\x01é", property="É.\\E(")),
+    "repeated property": fair({"TENANT": "b\x02TENANT\x01a\x02TENANT\x01", "MY_TENANT": "c"}, "waiting", lagging("a")),
+    "key of the delivered record": fair([DELAYED | {"TENANT": "b"}, OF_A], "waiting", lagging("a")),
+    "lagging and finished ahead": fair({}, "consumed", lagging("a"), finished_ahead=ahead(5)),
+    "lagging and cancelled": fair([OF_A, FOR_GROUP], "cancelled", lagging("a")),
+    "cancelled below the front": fair([OF_A, FOR_GROUP], "consumed", lagging("b")),
+    "held key": fair({}, "waiting", block(5), lagging("a", 0, 0, **HOLD), due_ms=DUE_MS),
+    "held in another queue": fair({"queue_id": 1}, "waiting", lagging("a", **HOLD), due_ms=DUE_MS),
+    "other key held": fair({}, "waiting", lagging("a"), lagging("b", **HOLD)),
+    "finished before the hold": fair({}, "consumed", lagging("a", 6, **HOLD)),
+    "void hold": fair({}, "waiting", lagging("a", generation=-1, **HOLD)),
+    "retry lags": retry_of_a("retrying", 1, lagging("a", 2, **IN_RETRIES)),
+    "retry below the front": retry_of_a("consumed", 2, lagging("b", 2, **IN_RETRIES),
+                                        lagging("a", **IN_RETRIES | {"origin": "X"})),
+    "front of another origin": retry_of_a("retrying", 1, lagging("b", **IN_RETRIES | {"origin": "X"})),
+    "retry of a held key": retry_of_a("retrying", 1, lagging("a", 1, **HOLD), due_ms=DUE_MS),
+    "below all fronts": fair({}, "consumed", lagging("b", client_id="x"), block(0, client_id="y"), read=CLIENTS),
+    "lags in one client": fair({}, "waiting", lagging("b", client_id="x"), block(5, client_id="y"), read=CLIENTS),
+    "client without a front": fair({}, "waiting", lagging("b", client_id="x"), read=CLIENTS),
+    "client has caught up": fair({}, "consumed", lagging("b", client_id="x"), read=CLIENTS | {"y": 6}),
+    "read before a new filter": fair({"TAGS": "a"}, "consumed", lagging("b", **ONLY_A), **A_TO_B),
+    "left out by the range's filter": fair({"TAGS": "b"}, "filtered_out", lagging("a", **ONLY_A), **A_TO_B),
+    "lags behind a new filter": fair({"TAGS": "a"}, "filtered_out", lagging("a", **ONLY_A), **A_TO_B),
+    "lags under both filters": fair({"TAGS": "b"}, "waiting", lagging("a", expression="a||b"), **A_TO_B),
+    "lags under SQL92": fair({}, "waiting", lagging("a", expression_type="SQL92", expression="a > 1")),
+    "left out by a new filter": fair({"TAGS": "a"}, "filtered_out", read=99, skips=skip("filtered"), **A_TO_B),
+    "lagged at a reset": fair({}, "skipped", read=99, skips=skip("passed", 0, -1),
+                              offset_history=changes(("reset", 99, 99))),
+    "lagged at a reset back": fair({}, "waiting", skips=skip("passed", 0, -1), offset_history=changes(("reset", 99, 0))),
+    "read below the front after a reset": fair({}, "consumed", lagging("b"), skips=skip("passed", 0, -1),
+                                               offset_history=changes(("reset", 99, 0))),
+    "lagged at a failed reset": fair({}, "waiting", lagging("a"), skips=skip("passed")),
+    "read after a failed reset": fair({}, "consumed", lagging("b"), skips=skip("passed")),
     "too old": case([{}], "skipped", skips=skip("too_old")),
     "replaced ahead of the offset": case([{}], "skipped", read=0, skips=skip("replaced")),
     "skipped by another group": case([{}], "consumed", 1, skips=skip("too_old") | {"group": "other"}),
@@ -293,6 +378,15 @@ def views(spark) -> ViewReader:
         for name, rows in table_rows(each).items():
             tables[name] += [numbered(row, number) for row in rows]
 
+    keys = [row for row in tables["key_positions"] if row["property"]]
+    texts = [raw(**{row["property"]: row["key_hash"] or ""}) for row in keys]
+    names = {row["property"] for row in keys}
+    hashes = spark.createDataFrame([(text,) for text in texts], "properties string").select(
+        F.struct(*(fair_key(name).alias(name) for name in names))
+    )
+    for row, (by_name,) in zip(keys, hashes.collect(), strict=True):
+        row["key_hash"] = by_name[row["property"]]
+
     class Tables:
         def read(self, table):
             return frame_of(spark, tables[table.name], table.columns)
@@ -326,6 +420,8 @@ def test_state_follows_from_the_records(states, name):
         ("rolled", (True, 0, 1)),
         ("backoff", (True, 0, 1)),
         ("retry unread", (True, 0, None)),
+        ("own key lags", (True, 0, None)),
+        ("other key lags", (False, 0, None)),
         ("dead", (True, 0, None)),
         ("dropped", (True, 0, None)),
         ("imported retry", (False, 2, None)),
@@ -367,6 +463,13 @@ def test_error_is_the_last_one(states):
         ("replaced ahead of the offset", "replaced by a newer message"),
         ("late start", "before the group's start"),
         ("reset forward", "passed by a reset"),
+        ("lagged at a reset", "passed by a reset"),
+        ("held", "held by its listener"),
+        ("held key", "held by its listener"),
+        ("other key held", None),
+        ("left out by the range's filter", "because the group selects only “a”"),
+        ("lags behind a new filter", "because the group selects only “b”"),
+        ("left out by a new filter", "because the group had changed its filter"),
         ("cancelled backoff", None),
         ("oversized", "after 1 attempt"),
         ("redriven elsewhere", "to Manual"),

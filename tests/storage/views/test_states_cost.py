@@ -11,13 +11,15 @@ from pyspark.sql.types import StructType
 
 from commitlake import Store
 from commitlake.pipelines.engine.spark_internals.plan_trees import Node, elements
+from commitlake.pipelines.storage.encodings.key_positions import KeyPosition
 from commitlake.pipelines.storage.store import direct_reads
 from commitlake.pipelines.storage.views import coverage
-from commitlake.pipelines.storage.views.read import ViewReader
+from commitlake.pipelines.storage.views.read import POSITION_TABLES, ViewReader
 from commitlake.pipelines.storage.views.read_only_sql import QuerySession
 from commitlake.pipelines.storage.views.states import STATE_COLUMNS
 from commitlake.schemas import COMMITLOG, FAILURES
 from tests.harness import WHEEL, raw
+from tests.reading.query.test_key_positions import TENANT, leave_behind, positions_of
 from tests.storage.views.nights import STEPS, append_night, night_ms
 
 pytestmark = pytest.mark.slow
@@ -158,11 +160,14 @@ def test_every_store_of_a_cluster_pins_its_log_last(prepared, request):
     QuerySession(store.spark, snapshots).rows(f"SELECT * FROM message_states WHERE {SINCE_TONIGHT}")
     for snapshot in snapshots.values():
         pinned = list(snapshot._pinned)
-        assert pinned.index(FAILURES.name) < pinned.index(COMMITLOG.name)
+        places = [pinned.index(table.name) for table in (*POSITION_TABLES, FAILURES, COMMITLOG)]
+        assert places == sorted(places)
 
 
 def test_generated_code_is_compiled_and_copies_no_maps(prepared, production_engine):
-    rows = prepared(two_nights, FEW).store.message_states
+    store = prepared(two_nights, FEW).store
+    leave_behind(store, "billing", ("invoices", 0), positions_of(9, KeyPosition(7, TENANT, 0, 9)))
+    rows = store.message_states
     assert len(rows.collect()) == FEW + TONIGHT
     nodes = list(operators(rows._jdf.queryExecution().executedPlan()))
     compiler = rows.sparkSession._jvm.org.apache.spark.sql.catalyst.expressions.codegen.CodeGenerator
@@ -173,7 +178,7 @@ def test_generated_code_is_compiled_and_copies_no_maps(prepared, production_engi
     ]
     assert max(sizes) <= 8_000  # the JVM interprets a longer method
     columns = {name for node in nodes for name in node.value.schema().fieldNames()}
-    assert columns & {"events", "pop_groups", "topic_readers"} == {"events"}
+    assert columns & {"events", "pop_groups", "topic_readers", "key_index"} == {"events"}
 
 
 @pytest.mark.parametrize("condition", ["properties['TAGS'] = '1'", "tags = '1'", "unique_key LIKE '1-%'"])

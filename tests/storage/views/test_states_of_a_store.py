@@ -6,7 +6,11 @@ from pathlib import Path
 import pytest
 
 from commitlake import ConsumeStatus, Store
+from commitlake.pipelines.monitoring.ui.request import SearchRequest
+from commitlake.pipelines.monitoring.ui.results import find_messages
+from commitlake.pipelines.storage.encodings.key_positions import KeyPosition
 from tests.harness import START_MS, apply_retention
+from tests.reading.query.test_key_positions import TENANT, key_of, leave_behind, positions_of
 
 pytestmark = pytest.mark.slow
 
@@ -65,6 +69,28 @@ def test_states_follow_a_billing_run(harness, registered, production_engine):
     assert {row["state"]: row["n"] for row in map(json.loads, printed)} == expected
     store.register(database=registered)
     assert dict(store.spark.sql(query.format(f"{registered}.")).collect()) == expected
+
+
+def test_cancel_browser_and_catalog_see_the_messages_that_keys_have_left_behind(harness, registered):
+    one = harness()
+    store = Store(one.store.spark, one.store.uri)
+    sent = {"topic": "invoices", "queue_id": 0}
+    keys = ("slow0", "fast1", "slow2", "fast3", "fast4", "fast5")
+    one.put(START_MS, *(sent | {"unique_key": key, "properties": {"tenant": key[:4]}} for key in keys))
+    slow = KeyPosition(key_of(store.spark, "slow"), TENANT, 0, 3, waiting=2)
+    leave_behind(one.store, "billing", ("invoices", 0), positions_of(5, slow, listed=[3]))
+
+    page = find_messages(store.snapshot(), SearchRequest(topic="invoices", group="billing", view="unread"))
+    assert {each.record.queue_offset: each.status.state for each in page.messages} == dict.fromkeys(
+        (0, 2, 3, 5), "waiting"
+    )
+    by_key = store.cancel("invoices", ["slow0", "fast1"], now_ms=START_MS)
+    assert (by_key.cancelled, by_key.unmatched) == (1, 1)
+    by_tenant = store.cancel(where="properties['tenant'] = 'fast'", group="billing", now_ms=START_MS)
+    assert (by_tenant.cancelled, by_tenant.too_late) == (2, 2)
+    store.register(database=registered)
+    rows = store.spark.sql(f"SELECT unique_key FROM {registered}.message_states WHERE state = 'waiting'")
+    assert rows.collect() == [("slow2",)]
 
 
 def test_message_keeps_its_state_when_retention_appends_it_again(harness):
