@@ -1,21 +1,7 @@
 """Text encodings for binary columns and for the SQL of views."""
 
-import re
-
 from pyspark.sql import Column
 from pyspark.sql import functions as F
-
-# Blanks next to punctuation, outside string literals.
-_SPARE_BLANKS = re.compile(r"('[^']*')|(?<=[(),=<>]) | (?=[()=<>])")
-
-
-def compact_sql(text: str) -> str:
-    """Shorten SQL without comments, because an embedded Hive metastore stores at most 32,700 characters per view.
-
-    >>> compact_sql("IF(a = ', b',  c, d)")
-    "IF(a=', b',c,d)"
-    """
-    return _SPARE_BLANKS.sub(r"\1", " ".join(text.split()))
 
 
 def literal_sql(text: str) -> str:
