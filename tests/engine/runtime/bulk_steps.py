@@ -88,6 +88,12 @@ def gateway_rows() -> list[Row]:
     ]
 
 
+def put_priorities(store: commitlake.Store, work: Path, now_ms: int) -> object:
+    store.create_topic("mail", priorities=4, now_ms=now_ms)
+    rows = [row | {"sharding_key": None} for row in messages(topic="mail", priority=2, properties={"a": "b"})]
+    return store.put_messages(written(work / "priorities.jsonl", rows), now_ms=now_ms)
+
+
 def steps(spark: SparkSession, work: Path) -> Iterator[Step]:
     clock = count(START_MS, HOUR_MS)
 
@@ -137,6 +143,7 @@ def steps(spark: SparkSession, work: Path) -> Iterator[Step]:
     yield "drain", at_next_hour(store.run_cycle, inbox=str(work / "inbox"), maintain=False)
     write_messages(work / "inbox", gateway_rows())
     yield "drain gateway", at_next_hour(store.run_cycle, inbox=str(work / "inbox"), maintain=False)
+    yield "put priorities", partial(put_priorities, store, work, next(clock))
 
     checks = [F.when(F.col("id") == n, F.format_string(f"{n} is %d", "id")) for n in range(100)]
     yield "control", spark.range(1).select(F.coalesce(*checks)).collect
