@@ -4,6 +4,7 @@ import pytest
 
 from commitlake import Store
 from commitlake.pipelines.maintenance.erase.reach import out_of_reach
+from commitlake.pipelines.maintenance.retention.groups import describe_unread, first_unread_segments
 from commitlake.pipelines.maintenance.retention.losses import group_losses
 from commitlake.pipelines.messaging.consume.offsets.committed import plan_retry_positions
 from commitlake.pipelines.reading.query.fronts import count_finished
@@ -40,6 +41,13 @@ def test_finished_messages_are_no_losses(fair):
     commit(store, lambda at: plan_retry_positions(at, "g", surveyed, START_MS))
     leave_behind(store, "g", retries, positions_of(3, listed=[0]), origin="T")
     assert group_losses(store.snapshot(), 0) == {"g": {"unread": 6, "retries": 3, "dead_letters": 0}}
+
+
+def test_retention_waits_for_a_lagging_key(fair):
+    snapshot = fair.store.snapshot()
+    unread = first_unread_segments(snapshot, 0, 0)
+    assert [(each.group, each.topic) for each in unread] == [("g", "T")]
+    assert "consumer-status --group g" in describe_unread(snapshot, unread)
 
 
 def test_export_warns_of_the_messages_that_a_broker_repeats(fair, tmp_path):

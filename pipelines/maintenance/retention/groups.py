@@ -16,7 +16,7 @@ from commitlake.pipelines.storage.rocketmq.names import RESERVED_GROUP_PREFIX, R
 from commitlake.pipelines.storage.store.role import is_mirror, master_of
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import ViewReader
-from commitlake.schemas import CONSUMER_OFFSETS, SUBSCRIPTIONS
+from commitlake.schemas import CONSUMER_OFFSETS, KEY_POSITIONS, SUBSCRIPTIONS
 
 _GROUPS_NAMED = 5
 
@@ -79,6 +79,9 @@ def describe_unread(snapshot: Snapshot, unread: Sequence[UnreadSegment]) -> str:
         f"group {first.group} has not read its messages of {first.topic}. Run the group. If it is abandoned, {remedies}. "
         "To limit the wait for all groups, set unreadReservedTime"
     )
+    if snapshot.rows(KEY_POSITIONS, group=first.group, topic=first.topic):
+        status = Command.of("query", uri, "consumer-status", "--group", first.group)
+        text += f". A single key can keep this group behind; {status} lists the keys"
     if not others:
         return text
     more = f" and {plural(len(others) - _GROUPS_NAMED, 'other')}" if len(others) > _GROUPS_NAMED else ""
