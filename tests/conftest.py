@@ -5,6 +5,7 @@ import hashlib
 import json
 import os
 import shutil
+import time
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
@@ -47,7 +48,7 @@ os.environ[JAVA_OPTIONS] = f"{QUICK_START} -XX:+UnlockDiagnosticVMOptions -XX:-B
 LONG_RUN_SECONDS = 600
 
 # The only skip reasons allowed in CI. A test that lacks a server installs it, with tests/prerequisites.py.
-PLATFORM_SKIPS = ("needs Linux",)
+ALLOWED_SKIPS = ("needs Linux", draw.OUT_OF_TIME)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -117,12 +118,20 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items.sort(key=lambda item: (item.path.parent.name != "private_apis", -length[item.path], item.path))
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """End a draw by DRAW_DEADLINE, in epoch seconds, which .ci/run sets."""
+    deadline, is_draw = os.environ.get("DRAW_DEADLINE"), item.config.getoption("--draw-seed") is not None
+    if deadline and is_draw and draw.is_out_of_time(item, int(deadline) - time.time()):
+        pytest.skip(draw.OUT_OF_TIME)
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
     if os.environ.get("CI") == "true" and report.skipped and not hasattr(report, "wasxfail"):
         reason = str(report.longrepr[2] if isinstance(report.longrepr, tuple) else report.longrepr)
-        if not reason.endswith(PLATFORM_SKIPS):
+        if not reason.endswith(ALLOWED_SKIPS):
             report.outcome, report.longrepr = "failed", f"skipped, which fails in CI: {reason}"
     return report
 

@@ -2,9 +2,13 @@
 
 from random import Random
 
+import pytest
+
 from tests import shards
 
 RECENT_COMMITS = 50
+OUT_OF_TIME = "the draw has no time left for it"
+_HAS_BEGUN = pytest.StashKey[bool]()
 
 
 def draw(items, seed, minutes, changes):
@@ -20,7 +24,8 @@ def draw(items, seed, minutes, changes):
         minutes: The budget, in the recorded durations.
         changes: For each recent commit, the prefixes of the test ids that cover it.
     """
-    parts = shards.parts_of(shards.shardable(items))
+    # A part runs on one worker, and the first ones are taken whatever their length.
+    parts = shards.parts_of(shards.shardable(items), min(shards.PART_SECONDS, minutes * 60))
     seconds = {part: sum(map(shards.expected_seconds, tests)) for part, tests in parts.items()}
     commits = {
         part: sum(any(item.nodeid.startswith(prefixes) for item in tests) for prefixes in changes)
@@ -32,6 +37,16 @@ def draw(items, seed, minutes, changes):
     others = fill(shuffled(remaining, random), seconds, budget_seconds - sum(map(seconds.get, changed)))
     chosen = {item for part in (*changed, *others) for item in parts[part]}
     return [item for item in items if item in chosen]
+
+
+def is_out_of_time(item, seconds_left):
+    """Return whether to skip a drawn test, because the recorded durations were too low.
+
+    Each worker runs its first test, so that even the longest tests have a chance.
+    """
+    is_first = not item.config.stash.get(_HAS_BEGUN, False)
+    item.config.stash[_HAS_BEGUN] = True
+    return not is_first and shards.expected_seconds(item) > seconds_left
 
 
 def shuffled(weights, random):

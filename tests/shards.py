@@ -12,7 +12,7 @@ import pytest
 # One scenario per feature that can lose data. They run with the engine settings that users have.
 SCENARIOS = (
     "tests/scenarios/test_put.py::test_killed_put_resumes",
-    "tests/messaging/delay/test_lifecycle_agrees_with_the_model.py::test_random_histories_match_the_model",
+    "tests/messaging/delay/test_deliver_progress.py::test_deliver_killed_before_its_progress_commit_delivers_once[False]",
     "tests/messaging/consume/test_consume.py::test_failures_are_retried_then_dead_lettered",
     "tests/workflows/cycle/test_service.py::test_service_delivers_once_and_then_costs_nothing",
     "tests/messaging/transaction/test_transactions.py::test_end_resolves_the_newest_copy",
@@ -30,14 +30,18 @@ SCENARIOS = (
 CORE = (
     "tests/api/",
     "tests/test_tutorial.py",
-    "tests/storage/store/test_formats.py",
+    "tests/storage/store/test_formats.py::test_released_",
     "tests/brokers/broker_files/test_golden_stores.py",
     "tests/brokers/remoting/test_round_trip.py",
     "tests/dags/test_airflow_versions.py::test_installed_dags_load[venv]",
 )
 NOT_CORE = ("tests/api/test_connect.py",)
-# The class of install tests that each engine leaves to the other.
-OTHER_ENGINE = {"oldest": "::TestNewest::", "newest": "::TestOldest::"}
+# The install tests that each engine's set leaves out. `make test-install` runs them all. The Django recipe needs only one
+# engine, and tests/api runs on the newest. The gateway's slow tests include the producer without dependencies.
+LEFT_OUT = {
+    "oldest": ("::TestNewest::", "::test_django_"),
+    "newest": ("::TestOldest::", "::test_api_", "::test_producer_works_without_dependencies"),
+}
 # The mean duration of each file's slow, nightly and install tests, with their fixtures. `--record-seconds` updates it.
 SECONDS_FILE = Path(__file__).with_name("shard_seconds.json")
 # Typical durations of the short tests, which are not recorded.
@@ -132,13 +136,13 @@ def assign(weights, count):
     return shards
 
 
-def parts_of(items):
+def parts_of(items, part_seconds=PART_SECONDS):
     """Return the tests by file and part number. A long file's tests take turns, because its longest ones are neighbours."""
     files, parts = defaultdict(list), defaultdict(list)
     for item in items:
         files[file_of(item)].append(item)
     for file, tests in files.items():
-        count = ceil(sum(map(expected_seconds, tests)) / PART_SECONDS)
+        count = ceil(sum(map(expected_seconds, tests)) / part_seconds)
         for index, item in enumerate(tests):
             parts[file, index % count].append(item)
     return parts
@@ -157,9 +161,9 @@ def select(items, wanted):
             chosen |= {item for item in items if is_short(item) and not is_default(item)}
         elif name == "core":
             chosen |= {item for item in items if is_long(item) and is_core(item)}
-        elif name in OTHER_ENGINE:
+        elif name in LEFT_OUT:
             installing = (item for item in items if "install" in marks_of(item))
-            chosen |= {item for item in installing if OTHER_ENGINE[name] not in item.nodeid}
+            chosen |= {item for item in installing if not any(part in item.nodeid for part in LEFT_OUT[name])}
         elif number.isdigit() and count.isdigit() and 1 <= int(number) <= int(count):
             shards = assign(weights, int(count))
             chosen |= {item for part, tests in parts.items() if shards[part] == int(number) for item in tests}

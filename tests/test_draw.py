@@ -3,12 +3,14 @@
 import os
 import re
 import subprocess
+import time
 from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 
 from tests import changed, shards
-from tests.draw import draw
+from tests.draw import draw, is_out_of_time
 from tests.paths import PROJECT
 from tests.repositories import commit, git
 from tests.test_shards import Item
@@ -67,6 +69,20 @@ def test_every_test_has_a_chance_even_if_it_exceeds_the_budget(slow_tests, chang
     assert {item for seed in SEEDS for item in draw(items, seed, 1, changes)} == set(items)
 
 
+def test_short_draw_takes_only_a_part_of_a_long_file(monkeypatch):
+    monkeypatch.setattr(shards, "recorded_seconds", lambda: {"tests/test_long.py": 30})
+    items = [Item(f"tests/test_long.py::test_{n}", "slow") for n in range(10)]
+    assert len(draw(items, 1, 1, [])) == 4
+
+
+def test_worker_skips_the_tests_that_would_end_late_except_its_first(slow_tests):
+    (test,) = slow_tests(a=[30])
+    item = SimpleNamespace(
+        nodeid=test.nodeid, iter_markers=test.iter_markers, config=SimpleNamespace(stash=pytest.Stash())
+    )
+    assert [is_out_of_time(item, seconds_left) for seconds_left in (-5, 30, 29)] == [False, False, True]
+
+
 def test_draw_has_only_the_tests_that_ci_does_not_always_run():
     marks = ("slow", "nightly", "quick", "install", "release")
     items = [Item(f"tests/log/test_it.py::test_{mark}", mark) for mark in marks]
@@ -107,7 +123,9 @@ def test_repository_without_commits_has_no_changes(tmp_path):
 @pytest.fixture
 def run_ci(tmp_path):
     """Run .ci/run with a `make` that prints its arguments, and fails for the target in FAILING."""
-    (tmp_path / "make").write_text('#!/bin/sh\nshift; echo "$@"; [ "$1" != "$FAILING" ]')
+    (tmp_path / "make").write_text(
+        '#!/bin/sh\nshift; echo "$@"; echo "deadline $DRAW_DEADLINE" >&2; [ "$1" != "$FAILING" ]'
+    )
     (tmp_path / "make").chmod(0o755)
 
     def run(**variables):
@@ -132,6 +150,13 @@ def test_ci_runs_the_short_and_core_tests_and_then_the_draw(run_ci, seed, engine
 def test_ci_gives_the_draw_the_remaining_time(run_ci, used_seconds, most_minutes):
     minutes = int(re.search(r"MINUTES=(\d+)", run_ci(SECONDS=str(used_seconds)).stdout)[1])
     assert 2 <= minutes <= most_minutes
+
+
+def test_draw_has_a_deadline_unless_the_run_is_repeated(run_ci):
+    before = int(time.time())
+    deadline = int(re.search(r"deadline (\d+)", run_ci(SECONDS="2000").stderr)[1])
+    assert before < deadline < time.time() + 700
+    assert not re.search(r"deadline \d", run_ci(MINUTES="3").stderr)
 
 
 def test_failed_draw_fails_ci_and_ends_with_its_command(run_ci):

@@ -132,7 +132,11 @@ def test_mostly_and_table_expectations_judge_the_whole_topic(a_copy: StoreTables
         (("--expectations", f"{EXPECTED}:nothing", "--topic", "orders"), "returned int; expected a mapping"),
         (("--expectations", f"{EXPECTED}:conditional", "--topic", "orders"), "has a row_condition"),
         (("--expectations", f"{EXPECTED}:misspelt", "--topic", "orders"), "body_txt"),
-        (("--expectations", f"{EXPECTED}:of_numbers", "--topic", "orders"), "CAST_INVALID_INPUT"),
+        pytest.param(
+            ("--expectations", f"{EXPECTED}:of_numbers", "--topic", "orders"),
+            "CAST_INVALID_INPUT",
+            marks=pytest.mark.slow,
+        ),
         (
             ("--expectations", f"{EXPECTED}:raising", "--topic", "orders"),
             "raising raised OSError: the schema",
