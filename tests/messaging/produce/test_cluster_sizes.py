@@ -64,6 +64,7 @@ def log_files(store: StoreHarness) -> int:
     return len(list(Path(store.store.uri, "commitlog").rglob("part-*.parquet")))
 
 
+@pytest.mark.slow
 def test_large_file_gets_more_tasks_on_more_cores(harness, tmp_path, cores: Cores) -> None:
     source, small, large = lines(tmp_path), harness(), harness()
     cores(2)

@@ -127,6 +127,7 @@ OUT_OF_YEARS = {
 }  # fmt: skip
 
 
+@pytest.mark.slow
 def test_out_of_range_times_are_rejected(commitlake: Commitlake, store: StoreTables, tmp_path: Path) -> None:
     good = [
         {"body": "last year", "deliver_at_ms": 253_402_300_799_999},

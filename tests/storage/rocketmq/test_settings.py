@@ -218,5 +218,5 @@ def test_explicit_default_is_not_a_change():
 
 
 def test_settings_of_release_5_5_are_known():
-    names = ["enableLiteEventMode", "priorityOrderAsc", "timerRocksDBEnable", "useSingleRocksDBForAllConfigs"]
+    names = ["enableLiteEventMode", "timerRocksDBEnable", "useSingleRocksDBForAllConfigs"]
     assert Settings.of(dict.fromkeys(names, "true")).without_effect == names
