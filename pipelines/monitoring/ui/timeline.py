@@ -50,6 +50,8 @@ _SKIP_TEXTS = {
     SkipReason.CANCELLED: "it was cancelled",
     SkipReason.TOO_OLD: "it was too old",
     SkipReason.REPLACED: "a newer message had replaced it",
+    SkipReason.FILTERED: "the group had changed its filter",
+    SkipReason.PASSED: "a reset was requested before the group had reached it",
 }
 
 

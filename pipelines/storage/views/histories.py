@@ -121,7 +121,7 @@ def _target(event: str) -> str:
 def _retried_topic(group: str) -> str:
     """Like `retry_origin_sql`, but with a struct, whose lookups need far less generated code than a map's."""
     names = ("RETRY_TOPIC", "DLQ_ORIGIN_TOPIC", "INSTANCE_ID")
-    properties = _struct({name: property_sql(name, is_usual=name == "RETRY_TOPIC") for name in names})
+    properties = _struct({name: property_sql(name, is_usual=True) for name in names})
     return bound_to_sql("properties", properties, f"coalesce({original_topic_sql(group)}, topic)")
 
 

@@ -33,10 +33,11 @@ def offsets_with_ranges_sql(selection_sql: Callable[[str], str]) -> str:
     ) USING (`group`, topic, queue_id, client_id)"""
 
 
-def last_read_sql(offset: str, retried_topic: str) -> str:
-    """Find the last of the `ranges` in which any client has read an offset."""
+def last_read_sql(offset: str, retried_topic: str, is_unread: str = "false") -> str:
+    """Find the last of the `ranges` in which any client has read an offset, except those `it` for which `is_unread`."""
     end = f"coalesce(try_element_at(map_from_entries(it.behind), {retried_topic}), it.read_to)"
-    return f"try_element_at(filter(ranges, it -> it.read_from <= {offset} AND {offset} < {end}), -1)"
+    is_read = f"it.read_from <= {offset} AND {offset} < {end} AND NOT {is_unread}"
+    return f"try_element_at(filter(ranges, it -> {is_read}), -1)"
 
 
 def last_passed_sql(offset: str) -> str:

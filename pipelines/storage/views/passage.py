@@ -19,11 +19,14 @@ _OWN_POSITION = last_sql("it.origin = latest.retried_topic", "behind")
 # The range in which the group last read the record, or else after which it passed over it.
 _PAST = "IF(is_behind, coalesce(last_read, last_passed), NULL)"
 _PASSED_BY = "IF(is_behind AND last_read IS NULL, last_passed.cause, NULL)"
-# A reset writes its skips first, so they are void until their generation has ended.
+# The record's key was behind when a reset ended the range `it`. Such a skip is void until its generation has ended.
+_WAS_LEFT = f"""exists(marks, mark -> mark.reason = '{SkipReason.PASSED}' AND mark.name = {skip_mark_sql("`group`")}
+    AND mark.source_offset = latest.physical_offset AND mark.generation = it.generation
+    AND it.generation < offsets.generation) <=> true"""
 _SKIP = last_sql(
     f"""it.name = {skip_mark_sql("`group`")} AND it.source_offset = latest.physical_offset
     AND it.generation = coalesce({_PAST}.generation, generation, 0) AND {_PASSED_BY} IS NULL
-    AND (it.reason <> '{SkipReason.PASSED}' OR it.generation < generation)""",
+    AND it.reason <> '{SkipReason.PASSED}'""",
     "marks",
 )
 
@@ -63,7 +66,7 @@ def _joined_sql(rows: str) -> str:
     return f"""
     SELECT message.*, subscribed, failed_here, blocks_to_ms, offsets.generation, clients, {_AT} AS place,
            greatest(array_min(clients.next_offset), least(surveyed_to, {_OWN_POSITION}.next_offset)) AS position,
-           {last_read_sql(_AT, "latest.retried_topic")} AS last_read, {last_passed_sql(_AT)} AS last_passed,
+           {last_read_sql(_AT, "latest.retried_topic", _WAS_LEFT)} AS last_read, {last_passed_sql(_AT)} AS last_passed,
            getbit(bits, int({_AT} & 63)) <=> 1 AS is_ahead
     FROM {rows} AS message
     LEFT JOIN (

@@ -16,6 +16,7 @@ from commitlake.pipelines.monitoring.ui.states import (
     status_in_group,
 )
 from commitlake.pipelines.monitoring.ui.timeline import timeline
+from commitlake.pipelines.storage.encodings.skip_reasons import SkipReason
 from commitlake.pipelines.storage.rocketmq.names import CANCELLATION_TOPIC
 from commitlake.pipelines.storage.rocketmq.redaction import ERASED_MARK
 from commitlake.pipelines.storage.views.states import State
@@ -118,6 +119,14 @@ def test_timeline_has_cancellations_and_skips():
         ("Cancellation requested", "for every group"),
         ("Left out", "by group h, because it was cancelled"),
     ]
+
+
+def test_timeline_explains_each_reason_for_a_skip():
+    skips = [
+        Row(group="h", client_id="", source_offset=0, reason=each, skipped_ms=DUE_MS) for each in SkipReason
+    ]
+    events = timeline(replace(local({}), skips=skips))[1:]
+    assert len({each.description for each in events}) == len(SkipReason)
 
 
 def test_state_that_was_searched_for_decides():
