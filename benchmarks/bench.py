@@ -50,6 +50,7 @@ SIZES: Mapping[str, str] = {
     "deliver": "--messages 1000000",
     "life_cycle": "--messages 1000000",
     "cancel": "--messages 1000000",
+    "fairness": "--messages 1000000 --rounds 1",
     "driver_share": "--messages 300000",
     "due_to_listener": "--ways service,loop --groups 1,10",
     "shop": "--seconds 300 --warm-up 180",

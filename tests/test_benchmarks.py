@@ -23,6 +23,7 @@ SMALL = {
     "deliver": "--messages 2000 --rounds 1 --warm-ups 0",
     "life_cycle": "--messages 2000 --through library --warm-up 0",
     "cancel": "--messages 2000",
+    "fairness": "--messages 2000 --seconds 8 --warm-up 0 --baseline 2 --rounds 1",
     "driver_share": "--messages 200,400 --warm-up 0 --only deliver --checksum",
     "due_to_listener": "--groups 2 --messages 1 --lead 0 --idle 1",
     "shop": "--loads 20x3 --seconds 2 --warm-up 0",
