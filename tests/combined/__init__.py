@@ -28,4 +28,5 @@ The soak runs the same test with random operations. It prints each step, stops a
 
 The calendar in tests/soak has what the model lacks. tests/messaging/inbox/test_model.py is a smaller model test of an inbox,
 which mixes sends, transactions of real processes that are killed, drains, checks and failovers.
+tests/messaging/consume/keys/test_keys_agree_with_the_model.py is the model test of `fair_by` and priorities.
 """

@@ -56,6 +56,7 @@ MODEL_TESTS = (
     "tests/messaging/delay/test_lifecycle_agrees_with_the_model.py",
     "tests/messaging/consume/test_group_agrees_with_the_model.py",
     "tests/messaging/consume/test_lasting_agrees_with_the_model.py",
+    "tests/messaging/consume/keys/test_keys_agree_with_the_model.py",
 )
 NUMBERS = {
     "seed": "seed of the workload and the crashes",
