@@ -1,10 +1,12 @@
-"""The recipe for the webhooks of many tenants, and the steps that its test and benchmarks/fairness.py share."""
+"""The recipe in docs/webhooks.md, read from the page, and the steps that its test and benchmarks/fairness.py share."""
 
+import re
 import shlex
 import subprocess
 import sys
 import threading
 import time
+import tomllib
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -16,45 +18,23 @@ import psutil
 from pyspark.sql import functions as F
 
 from commitlake import Producer
+from tests.paths import PROJECT
 from tests.scenarios.webhook_api import BULK, DOWN, HEALTHY, LIMITED, SLOW
 
-TOPIC, GROUP, RATE_PER_KEY = "changes", "webhooks", 5
-FILES = {
-    "hooks.py": """\
-import os
-
-import requests
-
-from commitlake import ConsumeStatus, RetryLater
+PAGE = (PROJECT / "docs" / "webhooks.md").read_text(encoding="utf-8")
+FILES = dict(re.findall(r"(?ms)^```(?:python|toml)\n# (\S+)\n(.*?)^```$", PAGE))
+TOPIC, GROUP = "changes", "webhooks"
+RATE_PER_KEY = tomllib.loads(FILES["consumers.toml"])["groups"][GROUP]["max_rate_per_key"]
 
 
-def push(message):
-    url = f"{os.environ['WEBHOOK_URL']}/{message.properties['tenant']}"
-    headers = {"Idempotency-Key": message.unique_key, "Content-Type": "application/json"}
-    try:
-        response = requests.post(url, data=message.body, headers=headers, timeout=10)
-    except (requests.ConnectionError, requests.Timeout) as error:
-        raise RetryLater("10s") from error
-    if response.status_code in (429, 502, 503, 504):
-        raise RetryLater(response.headers.get("Retry-After"))
-    response.raise_for_status()
-    return ConsumeStatus.CONSUME_SUCCESS
-""",
-    "consumers.toml": f"""\
-[groups.{GROUP}]
-topic = "{TOPIC}"
-listener = "hooks:push"
-fair_by = "tenant"
-max_rate_per_key = {RATE_PER_KEY}
-consume_threads = 8
-""",
-}
-CREATE = f"""\
-commitlake create_store --store store
-commitlake topics --store store create {TOPIC} --priorities 2
-"""
-SERVE = "commitlake run_cycle --store store --every 1 --consumers consumers.toml --inbox inbox"
-CANCEL = f"""commitlake cancel --store store --where "topic = '{TOPIC}' AND properties['tenant'] = '{BULK}'" --all-groups"""
+def command_of(job):
+    """Return the page's only command of a job."""
+    (command,) = re.findall(rf"(?m)^commitlake {job} .*$", PAGE)
+    return command
+
+
+CREATE = f"{command_of('create_store')}\n{command_of('topics')}\n"
+SERVE, CANCEL = command_of("run_cycle"), command_of("cancel")
 
 TRICKLE_PER_SECOND, URGENT_MESSAGES = 10, 10
 PATIENCE_SECONDS = 180
