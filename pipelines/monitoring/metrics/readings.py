@@ -18,8 +18,8 @@ from commitlake.pipelines.lake.targets import doubts
 from commitlake.pipelines.maintenance.erase.journal import COMPLETE, read_erasures
 from commitlake.pipelines.maintenance.retention.policy import retention_waits
 from commitlake.pipelines.messaging.transaction.check_failures import count_failing
+from commitlake.pipelines.reading.query.fronts import all_key_positions
 from commitlake.pipelines.reading.query.holds import GroupState, held_offsets, stopped_groups
-from commitlake.pipelines.reading.query.key_positions import read_key_positions
 from commitlake.pipelines.reading.query.queues import coverage_if_behind, read_queues
 from commitlake.pipelines.reading.query.scheduled import summarize_scheduled
 from commitlake.pipelines.reading.query.skipped import count_skipped
@@ -226,8 +226,8 @@ def _consumer_lag(snapshot: Snapshot) -> list[Row]:
     """Sum `consumer_progress` by group and topic, and list the positions in the queues that have lag as `unread`.
 
     The driver knows the queues' offsets, so the view gets those instead of scanning `consume_queue`. It reads the log
-    only for erased messages and the lagging keys around them, and
-    for the retries of a group whose topics are at different positions.
+    only for erased messages and the lagging keys around them, and for the retries of a group whose topics are at
+    different positions.
     """
 
     def query() -> list[Row]:
@@ -267,11 +267,10 @@ def _consumer_lag(snapshot: Snapshot) -> list[Row]:
 def _clients(snapshot: Snapshot) -> DataFrame:
     """Build the rows of CLIENTS_SQL on the driver, which saves its joins. Erased messages are not subtracted."""
     fronts, waiting = dict[tuple, int](), Counter[tuple]()
-    for group in {row.group for row in snapshot.rows(KEY_POSITIONS)}:
-        for queue, positions in read_key_positions(snapshot, group).items():
-            waiting[group, *queue[:3]] += positions.waiting
-            if not queue.origin:
-                fronts[group, *queue[:3]] = positions.front
+    for (group, queue), positions in all_key_positions(snapshot).items():
+        waiting[group, *queue[:3]] += positions.waiting
+        if not queue.origin:
+            fronts[group, *queue[:3]] = positions.front
     offsets = {
         (row.group, row.topic, row.queue_id, row.client_id): row for row in snapshot.rows(CONSUMER_OFFSETS)
     }

@@ -11,7 +11,8 @@ from commitlake.pipelines.storage.views.retries import retry_origin_sql
 from commitlake.schemas import CONSUMER_OFFSETS, KEY_POSITIONS
 
 
-def _positions(snapshot: Snapshot) -> dict[tuple[str, ReadQueue], KeyPositions]:
+def all_key_positions(snapshot: Snapshot) -> dict[tuple[str, ReadQueue], KeyPositions]:
+    """Return the results of `read_key_positions` by group and queue."""
     groups = sorted({row.group for row in snapshot.rows(KEY_POSITIONS)})
     return {
         (group, queue): each
@@ -22,12 +23,12 @@ def _positions(snapshot: Snapshot) -> dict[tuple[str, ReadQueue], KeyPositions]:
 
 def count_finished(snapshot: Snapshot) -> dict[tuple[str, ReadQueue], int]:
     """Count the finished queue offsets above the ordinary one, by group and queue. A filter may have skipped some."""
-    return {key: each.front - each.lowest - each.waiting for key, each in _positions(snapshot).items()}
+    return {key: each.front - each.lowest - each.waiting for key, each in all_key_positions(snapshot).items()}
 
 
 def finished_rows(snapshot: Snapshot, log: DataFrame) -> DataFrame | None:
     """Select the log rows that a `group` has finished above its shared offset. None if there can be none."""
-    shared = {key: each for key, each in _positions(snapshot).items() if not key[1].client_id}
+    shared = {key: each for key, each in all_key_positions(snapshot).items() if not key[1].client_id}
     if not shared:
         return None
     queues = frame_of(
