@@ -58,6 +58,7 @@ class Overview:
 
 def overview(snapshot: Snapshot, now_ms: int, pause: Callable[[], object] | None = None) -> Overview:
     """Compute the report's content from one snapshot, calling `pause` before each query if it is given."""
+    snapshot.version(KEY_POSITIONS)  # pinned before the log, which must have each key's example
     found = run_queries(snapshot, [log.LOG], pause)
     queries = [
         log.LOG_END, log.UNDISPATCHED, log.GROUPS, log.throughput(found["log"]),

@@ -16,6 +16,8 @@ from commitlake.pipelines.storage.rocketmq.limits import LONGEST as LONGEST
 from commitlake.pipelines.storage.rocketmq.limits import RESERVED_PROPERTIES as RESERVED_PROPERTIES
 
 NAME_END, PROPERTY_END = "\x01", "\x02"
+# Stands for a backslash between \Q and \E in a pattern. A bare one could end the quotation.
+QUOTED_BACKSLASH = r"\E\\\Q"
 
 
 def property_value(properties: Column, name: str) -> Column:
@@ -27,7 +29,8 @@ def property_value(properties: Column, name: str) -> Column:
     pieces = F.concat(F.lit(PROPERTY_END), properties)
     last = after_last(pieces, begins, PROPERTY_END)
     # If the last entry has an empty value it is invalid, and an earlier entry with that name may apply.
-    values = F.regexp_extract_all(pieces, F.lit(rf"\Q{begins}\E([^{PROPERTY_END}]+)"))
+    quoted = begins.replace("\\", QUOTED_BACKSLASH)
+    values = F.regexp_extract_all(pieces, F.lit(rf"\Q{quoted}\E([^{PROPERTY_END}]+)"))
     return F.when(properties.contains(name + NAME_END), F.coalesce(last, F.try_element_at(values, F.lit(-1))))
 
 

@@ -2,8 +2,10 @@
 
 from commitlake.pipelines.storage.encodings.retry_positions import TOPIC_ID_PREFIX
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, PLAIN, TRANSACTION_BITS
+from commitlake.pipelines.storage.rocketmq.properties import QUOTED_BACKSLASH
 from commitlake.pipelines.storage.rocketmq.redaction import ERASED_MARK, HAS_CONTENT_SQL, ROCKETMQ_BITS
 from commitlake.pipelines.storage.views.retries import UNREAD_SURVEYED_SQL
+from commitlake.pipelines.storage.views.text import literal_sql
 from commitlake.pipelines.storage.views.topics import SLOTS_SQL
 
 _IS_IN_QUEUE = f"sys_flag & {TRANSACTION_BITS} IN ({PLAIN}, {COMMITTED})"
@@ -27,9 +29,10 @@ _POSITIONS_SQL = f"""
        AND coalesce(offsets.generation, 0) = positions.generation AND offsets.next_offset < front
 """
 
+_QUOTED_NAME = f"replace(log_property, chr(92), {literal_sql(QUOTED_BACKSLASH)})"
+_PATTERN = f"concat(chr(2), chr(92), 'Q', {_QUOTED_NAME}, chr(92), 'E', chr(1), '([^', chr(2), ']+)')"
 # As `fair_key`, for the name in the column `log_property`.
-_PATTERN = "concat(chr(2), chr(92), 'Q', log_property, chr(92), 'E', chr(1), '([^', chr(2), ']+)')"
-_KEY_HASH = (
+KEY_HASH_SQL = (
     f"xxhash64(log_property, try_element_at(regexp_extract_all(concat(chr(2), properties), {_PATTERN}), -1))"
 )
 # The queues with an erased message among their positions. It has lost its key, so the others are counted in the log.
@@ -48,7 +51,7 @@ _IS_OF_ROW = "log_topic = topic AND log_queue_id = queue_id AND log_property <=>
 # Their offsets that have content, by key, or by block if the property is null. Without such a queue, Spark skips the log.
 _INTACT_SQL = f"""
     SELECT /*+ BROADCAST(recounted) */ log_topic, log_queue_id, log_property,
-           IF(log_property IS NULL, queue_offset DIV 64, {_KEY_HASH}) AS unit, collect_list(queue_offset) AS intact
+           IF(log_property IS NULL, queue_offset DIV 64, {KEY_HASH_SQL}) AS unit, collect_list(queue_offset) AS intact
     FROM {{commitlog}} AS log
     JOIN ({_RECOUNTED_SQL}) AS recounted
         ON log_topic = topic AND log_queue_id = queue_id AND queue_offset BETWEEN low AND high

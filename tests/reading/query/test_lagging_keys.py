@@ -1,6 +1,7 @@
 """The lag of a group with `fair_by`, and the keys that it lists."""
 
 import pytest
+from pyspark.sql import functions as F
 
 from commitlake import Store
 from commitlake.pipelines.messaging.consume.offsets.committed import (
@@ -10,9 +11,10 @@ from commitlake.pipelines.messaging.consume.offsets.committed import (
 )
 from commitlake.pipelines.monitoring.metrics.readings import take_readings
 from commitlake.pipelines.monitoring.report import readers
-from commitlake.pipelines.monitoring.report.overview import sections
+from commitlake.pipelines.monitoring.report.overview import overview, sections
 from commitlake.pipelines.monitoring.report.queries import run_queries
 from commitlake.pipelines.reading.query.consumers import consumer_status
+from commitlake.pipelines.reading.query.key_positions import fair_key
 from commitlake.pipelines.reading.query.lagging_keys import (
     ABSENT,
     GONE,
@@ -24,6 +26,7 @@ from commitlake.pipelines.reading.query.lagging_keys import (
 from commitlake.pipelines.storage.encodings.key_positions import KeyPosition, ReadQueue
 from commitlake.pipelines.storage.encodings.retry_positions import RetryPositions
 from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.views.fronts import KEY_HASH_SQL
 from tests.harness import START_MS, raw
 from tests.monitoring.report.page_rows import FULL, NOW, found
 from tests.reading.query.test_key_positions import TENANT, key_of, leave_behind, positions_of
@@ -65,6 +68,29 @@ def test_report_blames_an_old_message_on_the_keys():
         (False, True),
     ]
     assert [(row["value"], row["behind"]) for row in groups.tables[-1].rows] == [(f"({ABSENT})", 7)]
+
+
+def test_report_lists_no_key_that_is_newer_than_its_log(store):
+    def interrupt():
+        raise InterruptedError
+
+    snapshot = store.snapshot()
+    with pytest.raises(InterruptedError):
+        overview(snapshot, NOW, interrupt)
+    leave_behind(store, "g", ("T", 0), positions_of(9, key(7, 9, example_offset=0)))
+    assert lagging_keys(snapshot, ["g"], NOW) == []
+
+
+@pytest.mark.parametrize("name", ["a.b*", "DOMAIN\\Entity(\\"])
+def test_property_name_is_no_pattern(spark, name):
+    # An empty last value makes `fair_key` use its pattern too.
+    rows = spark.range(1).select(
+        F.lit(name).alias("log_property"), F.lit(f"{name}\x01v\x02{name}\x01\x02").alias("properties")
+    )
+    expected, *found = rows.select(
+        F.xxhash64(F.lit(name), F.lit("v")), fair_key(name), F.expr(KEY_HASH_SQL)
+    ).first()
+    assert found == [expected, expected]
 
 
 @pytest.mark.slow
