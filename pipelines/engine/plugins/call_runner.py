@@ -125,6 +125,8 @@ class CallRunner:
         stop_at, at_least, last_start = series.stop_at, series.at_least, self._journal.stop_at
         self._now = monotonic()
         self._turns = turns = series.turns()
+        if series.keyed is not None and series.keyed.are_independent:
+            turns = None
         is_paced = series.try_start is not None and turns is None
         for number in series.numbers if turns is None else self._in_turns(series, turns):
             if is_paced and not self._await_start(series, number):

@@ -40,6 +40,11 @@ class KeyedCalls:
     gaps: Sequence[float] = ()
     not_before: Mapping[int, float] = field(default_factory=dict)
 
+    @property
+    def are_independent(self) -> bool:
+        """Whether one thread can simply make the calls in their order."""
+        return len(self.firsts) == len(self.keys) and not self.gaps
+
 
 def may_add_call(running: int, free_threads: int) -> bool:
     """Return whether a key that has some calls running gets another thread. The last one is kept for the other keys.

@@ -166,10 +166,6 @@ class BatchOutcome:
         pending = pa.concat_tables([self.pending, first_positions(self.failed), self.staged.firsts])
         return replace(self, failed=others, pending=pending, staged=StagedFailures())
 
-    def first_pending(self, index: int) -> int:
-        """Return the lowest `pending` offset of a queue that has one."""
-        return int(self.pending.filter(pc.field("queue") == index)["queue_offset"].to_numpy().min())
-
     def suspended(self, ranges: Sequence[QueueRange]) -> dict[Queue, list[int]]:
         """Return, per queue, the sorted offsets of the failed messages that block it."""
         rows = (

@@ -83,7 +83,7 @@ class ClientReader:
         self._leftovers = None
         if self._position.keys and run.options.fair_by is None:
             self._leftovers = Leftovers(offsets, self._position)
-        offsets.complete = self._leftovers and self._leftovers.completed
+        offsets.complete = None if self._leftovers is None else self._leftovers.completed
         self._owned = [queue for queue in queues if self._owns(queue)]
         self._ends = dict(self._position.ends)
         self._generations = {queue: offset.generation for queue, offset in self._position.committed.items()}

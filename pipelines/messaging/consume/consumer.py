@@ -88,7 +88,9 @@ class Consumer:
         assigned = self._add_retries(membership, assigned)
         queues_left = self._lock(run, assigned)
         trackers = self._control_flow(run, assigned)
+        self._flow.last_poll_ms = self._context.now_ms if limits.is_last_poll else None
         self._read(run, membership, trackers)
+        self._flow.last_poll_ms = None
         self._commit(run, trackers)
         self._waiting, self.has_yielded = (queues_left, undispatched), run.has_yielded
         if limits.is_last_poll:  # no later one would report a pause that has ended this one

@@ -61,6 +61,7 @@ class Flow:
         next_batch_at: The `time.monotonic` before which the rate allows no batch of Spark tasks.
         seconds_per_message: The listener's time in the last such batch.
         key_pace: The rate of each key, and its last calls. The holder of the pool's lock may add calls.
+        last_poll_ms: During a run's last poll, when that began.
         has_seen_key: Whether a message has had the property of `fair_by`.
     """
 
@@ -70,6 +71,7 @@ class Flow:
         self.next_batch_at = -math.inf
         self.seconds_per_message = 0.0
         self.key_pace = KeyPace()
+        self.last_poll_ms: int | None = None
         self.has_seen_key = False
         # Returns another number each time, so that a key's queues take turns.
         self.rotate = count().__next__
@@ -101,10 +103,17 @@ class Flow:
         holds = sorted((each.held_until_ms, each.key_hash) for each in keys if each.held_until_ms is not None)
         self._key_holds = {key: until_ms for until_ms, key in holds}
 
+    def time_of_holds(self, now_ms: int) -> int:
+        """No key's hold ends during a run's last poll, which keys that are down in turn could otherwise keep going."""
+        return now_ms if self.last_poll_ms is None else self.last_poll_ms
+
     def held_keys(self, now_ms: int, *own: Mapping[int, int]) -> set[int]:
         """Return the keys that are held now, by the store or by some holds that may not be stored yet."""
         holds = (each for by_key in (self._key_holds, *own) for each in by_key.items())
-        return {key for key, until_ms in holds if until_ms > now_ms and hold_end_ms([until_ms], now_ms)}
+        since_ms = self.time_of_holds(now_ms)
+        return {
+            key for key, until_ms in holds if since_ms < until_ms <= now_ms or hold_end_ms([until_ms], now_ms)
+        }
 
     def note_holds(self, held_ms: Mapping[Queue, int], until_ms: int | None) -> None:
         """Begin a poll, given the end of each queue's stored hold, and of the group's if that is still to come."""

@@ -1,5 +1,6 @@
 """The steps that the readers of a group with `fair_by` share: survey the queues, and fetch the messages whose turn it is."""
 
+import math
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
@@ -16,7 +17,7 @@ from commitlake.pipelines.messaging.consume.keys.survey import Survey, entries_o
 from commitlake.pipelines.messaging.consume.keys.turns import KEY, NO_KEYS, Candidates, choose_turns
 from commitlake.pipelines.messaging.consume.offsets.position import ConsumerPosition
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
-from commitlake.pipelines.messaging.consume.priorities import urgency_levels
+from commitlake.pipelines.messaging.consume.priorities import outranked, urgency_levels
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.run import ConsumerRun
 from commitlake.pipelines.messaging.consume.skipper import Skipper
@@ -91,12 +92,36 @@ class KeyReader:
             selection = self.offsets.client.selection
             self.run.tags.expect_intended(self.position.source, selection.subscription)
             requests = {queue: each for queue, each in planned.items() if each.spans}
+            if not requests:  # the shares have shrunk meanwhile
+                return
             survey = Survey(self.position, selection, self.fair_by, requests)
             if (rows := survey.collect()) is None:
                 scale *= _SHORTENED
                 continue
             self._admit(survey, rows, backlogs, held, capacity)
             scale, is_first = 1.0, False
+
+    def outranked(
+        self,
+        backlogs: Mapping[Queue, KeyedBacklog],
+        held: Collection[int],
+        capacity: Capacity,
+        seconds: float = math.inf,
+    ) -> set[Queue]:
+        """Select the queues that wait for a more urgent one, which has more to survey and was surveyed within some seconds.
+
+        With a rate per key, none does, because one key's rate must not delay the others.
+        """
+        if not self.urgency or self.run.options.max_rate_per_key is not None:
+            return set()
+        ends = self.ends()
+        with self.lock:
+            unread = [
+                queue
+                for queue, each in backlogs.items()
+                if each.has_more(ends[queue], held, capacity, seconds)
+            ]
+        return outranked(backlogs, unread, self.urgency)
 
     def with_keys(self, rows: pa.RecordBatch) -> pa.RecordBatch:
         """Add the column KEY to a few messages that the driver holds."""
@@ -169,7 +194,7 @@ class KeyReader:
         fronts = np.array([each.front for each in requests.values()], np.int64)
         # A key's cancelled backlog thus passes at the speed of the surveys, whatever its rate.
         behind = rows.filter(rows["queue_offset"].to_numpy() < fronts[rows["queue"].to_numpy()])
-        skipped = self.skipper.decide_surveyed(survey.ranges, behind)
+        skipped = self.skipper.decide_surveyed(survey.ranges, behind) if behind.num_rows else {}
         found = [entries_of(rows.filter(pc.field("queue") == index)) for index in range(len(requests))]
         with self.lock:
             for (queue, request), entries in zip(requests.items(), found, strict=True):

@@ -21,10 +21,7 @@ def urgency_levels(queues: Sequence[Queue], urgency: Mapping[Queue, int]) -> lis
     >>> urgency_levels([("mail", 0), ("mail", 2), ("%RETRY%g", 0)], {("mail", n): n for n in range(4)})
     [-2, 0, 0]
     """
-    highest = {
-        topic: value
-        for value, topic in sorted((urgency[each], each[0]) for each in queues if each in urgency)
-    }
+    highest = _highest(queues, urgency)
     return [urgency[each] - highest[each[0]] if each in urgency else 0 for each in queues]
 
 
@@ -36,10 +33,7 @@ def outranked(
     >>> outranked([("mail", n) for n in range(4)], [("mail", 0), ("mail", 1)], {("mail", n): n for n in range(4)})
     {('mail', 0)}
     """
-    highest = {
-        topic: value
-        for value, topic in sorted((urgency[each], each[0]) for each in with_work if each in urgency)
-    }
+    highest = _highest(with_work, urgency)
     return {
         each for each in queues if each in urgency and urgency[each] < highest.get(each[0], urgency[each])
     }
@@ -53,3 +47,10 @@ def expect_no_priorities(snapshot: Snapshot, group: str, topics: Iterable[str]) 
                 f"Group {group} is orderly, but topic {topic} has priorities, which let a message overtake earlier ones. "
                 "Pass --no-orderly, or use a topic without priorities."
             )
+
+
+def _highest(queues: Iterable[Queue], urgency: Mapping[Queue, int]) -> dict[str, int]:
+    return {
+        topic: value
+        for value, topic in sorted((urgency[each], each[0]) for each in queues if each in urgency)
+    }

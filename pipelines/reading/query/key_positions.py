@@ -71,9 +71,16 @@ def is_listed(offsets: Sequence[np.ndarray], index: Column) -> Column:
 
 
 def is_in_ranges(
-    ranges: Iterable[tuple[int, KeyPosition]], index: Column, selects: Selects | None = None
+    ranges: Iterable[tuple[int, KeyPosition]],
+    index: Column,
+    selects: Selects | None = None,
+    key_of: Callable[[str], Column] = fair_key,
 ) -> Column:
-    """Build the condition that a log row is in one of some keys' ranges, each given with the `index` of its queue."""
+    """Build the condition that a log row is in one of some keys' ranges, each given with the `index` of its queue.
+
+    Args:
+        key_of: Returns `fair_key` for a property, perhaps from a column that has it already.
+    """
     # One search per rule is enough, unless a key has several ranges under it.
     searches: dict[tuple[KeyRule, int], list[tuple[int, int, int]]] = {}
     seen = Counter[tuple[KeyRule, int]]()
@@ -84,7 +91,7 @@ def is_in_ranges(
     condition, offset = F.lit(False), F.col("queue_offset")
     for (rule, _), rows in searches.items():
         names, starts, ends = np.array(sorted(rows), np.int64).T
-        found = search(names, fair_key(rule.property).bitwiseXOR(index.cast("long")))
+        found = search(names, key_of(rule.property).bitwiseXOR(index.cast("long")))
         is_inside = (offset >= number_at(starts, found)) & (offset < number_at(ends, found))
         condition |= F.coalesce(is_inside if selects is None else is_inside & selects(rule), F.lit(False))
     return condition

@@ -25,6 +25,8 @@ _SHARE, _FEWEST_CALLS = 200, 8
 _MEMORY_SECONDS, _MEMORY_FACTOR = 10.0, 3
 # The entries that a survey covers at first, and how fast that grows while it finds too little.
 _FIRST_ENTRIES, _GROWTH = 8_000, 8
+# A survey covers this many times the entries that it expects to need.
+_MARGIN = 1.2
 # Spark counts the new messages of a key that is this far behind, instead of returning them.
 _COUNTED_FROM = 1_000
 # The number of keys that are stored only because they have the most pending messages, and how many each must have.
@@ -103,7 +105,11 @@ class KeyedBacklog:
         self._finished: list[np.ndarray] = []
         self._speeds, self._learned_at = ByKey(), time.monotonic()
         self._base_share = _SHARE
-        self._ahead = _FIRST_ENTRIES
+        self._added_at = -math.inf
+        # The messages that were fetched under an earlier filter.
+        self._unchecked = NO_KEYS
+        # The length of the next survey, and the entries that the last one has passed per new key.
+        self._ahead, self._per_key = _FIRST_ENTRIES, 1.0
         self._reach: dict[int, int] = {}
         # The key at the front, if that waits because too many lag.
         self._awaited: int | None = None
@@ -120,9 +126,9 @@ class KeyedBacklog:
         return np.fromiter(self._ranges, np.int64, len(self._ranges))
 
     @property
-    def is_plain(self) -> bool:
-        """Whether every unfinished message below the front has been fetched."""
-        return not (self._ranges or len(self._listed) or (self._states == _UNFETCHED).any())
+    def has_listed(self) -> bool:
+        """Whether the keys of some pending messages are not known yet."""
+        return bool(len(self._listed))
 
     def adopt(self, rule: KeyRule) -> None:
         """Apply a new filter from the front on, and check the unfetched messages against it."""
@@ -130,10 +136,8 @@ class KeyedBacklog:
             self._rule = rule
             for own in self._ranges.values():
                 own[-1] = own[-1]._replace(is_open=False)
-            is_unfetched = self._states == _UNFETCHED
-            self._listed = np.union1d(self._listed, self._entries["offset"][is_unfetched])
-            self._states[is_unfetched] = _FINISHED
-            self._add(NO_ENTRIES)
+            self._unchecked = self._entries["offset"][self._states != _FINISHED]
+            self._list_unchecked()
 
     def room(self, held: Collection[int], capacity: Capacity) -> int:
         """Return how many further keys the front may admit."""
@@ -152,6 +156,15 @@ class KeyedBacklog:
         """Return whether messages below the front need a survey."""
         return bool((self._listed[:1] < end).any() or self._low(self._ready(end, held), 0.5))
 
+    def has_more(self, end: int, held: Collection[int], capacity: Capacity, seconds: float) -> bool:
+        """Return whether a survey is due, or one within some seconds has left messages that no hold delays."""
+        if self.is_behind_due(end, held) or self.is_front_due(end, held, capacity):
+            return True
+        if time.monotonic() - self._added_at >= seconds:
+            return False
+        pending = self._entries["key"][self._states != _FINISHED]
+        return bool(self.front < end or self._ready(end, held)) and not np.isin(pending, list(held)).all()
+
     def request(self, end: int, held: Collection[int], capacity: Capacity, scale: float = 1) -> Request:
         """Plan a survey below the offset `end`. A `scale` below 1 shortens it."""
         self._learn(capacity)
@@ -159,11 +172,16 @@ class KeyedBacklog:
         for key, wanted in self._low(self._ready(end, held), 0.75).items():
             own = self._ranges[key][0]
             spacing = (own.end_offset - own.next_offset) / max(own.waiting, 1)
-            length = math.ceil(2 * wanted * spacing * self._reach.get(key, 1) * scale)
+            length = math.ceil((_MARGIN * wanted + _FEWEST_CALLS) * spacing * self._reach.get(key, 1) * scale)
             windows.append(
                 own._replace(end_offset=min(own.end_offset, own.next_offset + max(length, 1), end))
             )
-        ahead = math.ceil(self._ahead * scale) if self.room(held, capacity) else 0
+        room = self.room(held, capacity)
+        ahead = (
+            math.ceil(min(self._ahead, max(_MARGIN * room * self._per_key, _FIRST_ENTRIES)) * scale)
+            if room
+            else 0
+        )
         to = max(min(self.front + ahead, end), self.front)
         heavy = (
             own[-1] for own in self._ranges.values() if own[-1].is_open and own[-1].waiting >= _COUNTED_FROM
@@ -180,13 +198,18 @@ class KeyedBacklog:
         skipped: np.ndarray = NO_KEYS,
     ) -> None:
         """Apply a survey's entries, which are sorted by offset. The messages at `skipped`, below the front, need no call."""
-        self._learn(capacity)
-        keys = np.union1d(np.concatenate([self._pending.keys, self.lagging_keys]), entries["source"])
+        if not request.windows:  # their lengths follow from the shares as they were
+            self._learn(capacity)
+        keys = np.sort(np.concatenate([self._pending.keys, self.lagging_keys, entries["source"]]))
+        keys = keys[ranks_in_runs(keys) == 0]
         fair = min(capacity.keys // max(len(keys), 1), _SHARE)
-        self._base_share = max(fair, _FEWEST_CALLS * capacity.call_size)
+        fewest = min(
+            _FEWEST_CALLS * capacity.call_size, max(capacity.messages // max(len(keys), 1), _FEWEST_CALLS)
+        )
+        self._base_share = max(fair, fewest)
         behind, ahead = np.split(entries, [np.searchsorted(entries["offset"], request.front)])
         is_listed, is_skipped = np.isin(behind["offset"], request.listed), np.isin(behind["offset"], skipped)
-        self._listed = self._listed[len(request.listed) :]
+        self._listed = np.setdiff1d(self._listed, request.listed, assume_unique=True)
         self._add(behind[is_listed & ~is_skipped])
         if request.windows:
             self._admit_windows(request, behind[~is_listed], is_skipped[~is_listed])
@@ -220,6 +243,8 @@ class KeyedBacklog:
     def mark(self, offsets: np.ndarray, is_fetched: bool) -> None:
         """Note that a buffer has got or dropped some pending messages."""
         self._states[self._places(offsets)] = _FETCHED if is_fetched else _UNFETCHED
+        if len(self._unchecked):
+            self._list_unchecked()
 
     def finish(self, offsets: np.ndarray) -> None:
         """Note that some pending messages need no further call."""
@@ -263,6 +288,16 @@ class KeyedBacklog:
         self.has_changed = self.has_new_hold = False
         return KeyPositions(self.front, in_order(stored), tuple(to_blocks(listed)))
 
+    def _list_unchecked(self) -> None:
+        """Have the unchecked messages surveyed again, as soon as no buffer has them."""
+        offsets = self._entries["offset"]
+        is_unchecked = np.isin(offsets, self._unchecked)
+        is_listed = is_unchecked & (self._states == _UNFETCHED)
+        self._listed = np.union1d(self._listed, offsets[is_listed])
+        self._unchecked = offsets[is_unchecked & (self._states == _FETCHED)]
+        self._states[is_listed] = _FINISHED
+        self._add(NO_ENTRIES)
+
     def _admit_windows(self, request: Request, entries: np.ndarray, is_skipped: np.ndarray) -> None:
         fits = self._fits(entries["source"], ~is_skipped)
         sources, ones = entries["source"], np.ones(len(entries), np.int64)
@@ -270,6 +305,8 @@ class KeyedBacklog:
         # One more than the offset, because 0 stands for none.
         stops = ByKey.reducing(np.minimum, sources[~fits], entries["offset"][~fits] + 1)
         keys = np.array([each.key_hash for each in request.windows], np.int64)
+        self._add(entries[fits & ~is_skipped])
+        low = self._low(keys.tolist(), 0.5)
         for window, count, stop in zip(
             request.windows, passed.of(keys).tolist(), stops.of(keys).tolist(), strict=True
         ):
@@ -282,11 +319,10 @@ class KeyedBacklog:
                 # The survey has left out a counted key's new messages, so its range must go on.
                 if not (len(own) == 1 and key in request.counted):
                     del own[0]
-            elif not stop:
+            elif not stop and key in low:
                 self._reach[key] = min(reach * _GROWTH, 2**40)
             if not own:
                 del self._ranges[key]
-        self._add(entries[fits & ~is_skipped])
 
     def _admit_ahead(self, request: Request, entries: np.ndarray, room: int) -> None:
         keys, offsets = entries["key"], entries["offset"]
@@ -298,9 +334,9 @@ class KeyedBacklog:
         count = int(min([len(keys), *newcomers[room : room + 1], *stragglers[spare : spare + 1]]))
         self._awaited = int(keys[count]) if count in stragglers[spare : spare + 1] else None
         self.front = int(offsets[count]) if count < len(keys) else request.to
-        self._ahead = max(
-            (self.front - request.front) * (2 if count < len(keys) else _GROWTH), _FIRST_ENTRIES
-        )
+        passed = self.front - request.front
+        self._ahead = max(passed * (2 if count < len(keys) else _GROWTH), _FIRST_ENTRIES)
+        self._per_key = passed / max(int(np.searchsorted(newcomers, count)), 1)
         entries, fits = entries[:count], fits[:count]
         self._add(entries[fits])
         left = entries[~fits][np.argsort(entries["key"][~fits], kind="stable")]
@@ -355,6 +391,7 @@ class KeyedBacklog:
         is_kept = self._states != _FINISHED
         if not len(new) and is_kept.all():
             return
+        self._added_at = time.monotonic() if len(new) else self._added_at
         entries = np.concatenate([self._entries[is_kept], new])
         states = np.concatenate([self._states[is_kept], np.full(len(new), _UNFETCHED, np.int8)])
         order = np.argsort(entries["offset"], kind="stable")

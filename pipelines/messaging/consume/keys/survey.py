@@ -66,21 +66,33 @@ class Survey:
         ]
 
     def rows(self) -> DataFrame:
-        """Select the requested messages, with the columns of ENTRY and those that the `Skipper` needs."""
+        """Select the requested messages, with the columns of ENTRY. Those below a front need the `Skipper`'s too."""
         requests, queue = list(self.requests.values()), F.col("queue")
         windows = [(index, each) for index, request in enumerate(requests) for each in request.windows]
-        key = source = fair_key(self.fair_by)
+        source = F.col("key")
         for name in {each.rule.property for _, each in windows} - {self.fair_by}:
             own = [(index, each) for index, each in windows if each.rule.property == name]
             source = F.when(is_in_ranges(own, queue), fair_key(name)).otherwise(source)
         is_behind = is_listed([each.listed for each in requests], queue) | is_in_ranges(
-            windows, queue, lambda rule: with_filter(self.selection, rule).of_row()
+            windows,
+            queue,
+            lambda rule: with_filter(self.selection, rule).of_row(),
+            lambda name: F.col("key") if name == self.fair_by else fair_key(name),
         )
         is_new = self.selection.of_row() & ~self._is_counted
-        return self._log.where(F.when(self._is_ahead, is_new).otherwise(is_behind)).select(
-            "queue", "queue_offset", key.alias("key"), source.alias("source"), "physical_offset", "size_bytes",
-            "origin_offset", F.expr(AGE_START_MS_SQL).alias("age_start_ms"), self.selection.of_row().alias("is_selected"),
-        )  # fmt: skip
+        rows = self._log.where(F.when(self._is_ahead, is_new).otherwise(is_behind))
+        columns: list[Column | str] = [
+            "queue",
+            "queue_offset",
+            "key",
+            source.alias("source"),
+            "physical_offset",
+            "size_bytes",
+        ]
+        if windows or any(len(each.listed) for each in requests):
+            is_selected = self.selection.of_row().alias("is_selected")
+            columns += ["origin_offset", F.expr(AGE_START_MS_SQL).alias("age_start_ms"), is_selected]
+        return rows.select(*columns)
 
     def collect(self) -> pa.Table | None:
         """Return the `rows`, or None if they are too many."""
@@ -97,7 +109,7 @@ class Survey:
         if any(each.counted for each in self.requests.values()):
             is_passed = self._is_ahead & (F.col("queue_offset") < _of_queue(fronts))
             rows = self._log.where(F.when(is_passed, self.selection.of_row() & self._is_counted))
-            for index, key, count in rows.groupBy("queue", fair_key(self.fair_by)).count().collect():
+            for index, key, count in rows.groupBy("queue", "key").count().collect():
                 counts[index][key] = count
         return counts
 
@@ -109,9 +121,14 @@ class Survey:
     def _log(self) -> DataFrame:
         position, everything = self.position, with_filter(self.selection, KeyRule(""))
         extent = extent_in(position.source, self.ranges, self._spans, position.is_ahead)
-        return fetch_batch(
+        rows = fetch_batch(
             position.source, self.ranges, None, everything, None, extent, position.is_ahead
         ).rows
+        # Spark would otherwise copy the expressions of these two into every condition that uses them.
+        computed = F.inline(
+            F.array(F.struct(F.col("queue").alias("index"), fair_key(self.fair_by).alias("key")))
+        )
+        return rows.select("*", computed).drop("queue").withColumnRenamed("index", "queue")
 
     @property
     def _is_ahead(self) -> Column:
@@ -122,7 +139,7 @@ class Survey:
         names = [key ^ index for index, each in enumerate(self.requests.values()) for key in each.counted]
         if not names:
             return F.lit(False)
-        name = fair_key(self.fair_by).bitwiseXOR(F.col("queue").cast("long"))
+        name = F.col("key").bitwiseXOR(F.col("queue").cast("long"))
         return search(np.array(sorted(names), np.int64), name) >= 0
 
 

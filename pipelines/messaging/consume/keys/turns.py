@@ -114,12 +114,19 @@ def choose_turns(
         The messages' indexes in the order of their calls, and the keys that have more to call. None stands for all.
     """
     keys, queues, offsets = waiting.keys, waiting.queues, waiting.offsets
+    in_queue, ordered = np.zeros(len(keys), np.int64), np.sort(keys)
+    if has_repeats := (ordered[1:] == ordered[:-1]).any():
+        order = np.lexsort((offsets, queues, keys))
+        in_queue[order] = ranks_in_runs(keys[order], queues[order])
+    rows = np.arange(len(keys))
+    # Sorting only the messages that have a chance saves most of the time.
+    if pace.rate is None and not any(waiting.levels) and len(keys) > (most := 3 * count + len(pace.due.keys)):
+        place = in_queue // size if has_repeats else offsets
+        rows = np.flatnonzero(place <= np.partition(place, most)[most])
+        keys, queues, offsets, in_queue = keys[rows], queues[rows], offsets[rows], in_queue[rows]
     lowness, due = -np.array(waiting.levels, np.int64)[queues], pace.due.of(keys)
     rounds, before = np.zeros((2, len(keys)), np.int64)
-    ordered = np.sort(keys)
-    if (ordered[1:] == ordered[:-1]).any():
-        order, in_queue = np.lexsort((offsets, queues, keys)), np.empty_like(rounds)
-        in_queue[order] = ranks_in_runs(keys[order], queues[order])
+    if has_repeats:
         rotated = (queues - first_queue) % len(waiting.levels)
         order = np.lexsort((in_queue, rotated, in_queue // size, lowness, keys))
         before[order] = ranks_in_runs(keys[order])
@@ -128,12 +135,7 @@ def choose_turns(
     if pace.rate is not None:
         starts = np.maximum(due - time.time(), 0) + pace.gaps(before // size * size)
         order = order[starts[order] < seconds]
-    if len(order) <= count:
-        return order, NO_KEYS
-    more = np.unique(keys[order[count : 2 * count]])
-    return order[:count], more if len(order) <= 2 * count and np.isin(
-        more, keys[order[:count]]
-    ).all() else None
+    return rows[order[:count]], None if len(order) > count else NO_KEYS
 
 
 @dataclass(frozen=True)

@@ -153,6 +153,8 @@ class BatchJob:
         if distribution is Distribution.SPLIT:
             split = Split.of(batch.ranges, selection.retry_topics, self.options, self._most_tasks())
         if keyed is not None:
+            rows = rows.withColumns(dict(keyed.columns))
+        if keyed is not None and distribution is not Distribution.DIRECT:
             rows, entries = self._by_key(rows, keyed, len(queues))
         elif distribution is Distribution.DIRECT:
             rows = rows if self.max_tasks is None else rows.coalesce(self.max_tasks)
@@ -179,7 +181,7 @@ class BatchJob:
                 if queue in in_flight
             },
             () if self.flow.rate is None else task_limits(self.flow.rate, entries),
-            keyed and keyed.turns,
+            None if keyed is None else keyed.turns,
         )
         task = ListenerTask(
             IsolatedCode.of("listener", listener, self.options.timeout_seconds),
@@ -202,9 +204,7 @@ class BatchJob:
         # A rate needs each key in one task. Otherwise its queues may be in several.
         lane = F.col(KEY) if has_rate else F.col(KEY).bitwiseXOR(F.col("queue"))
         tasks = self._task_count(len(keyed.keys), len(np.unique(keyed.keys)) * (1 if has_rate else queues))
-        rows = rows.withColumns(dict(keyed.columns)).repartitionById(
-            tasks, F.pmod(lane, F.lit(tasks)).cast("int")
-        )
+        rows = rows.repartitionById(tasks, F.pmod(lane, F.lit(tasks)).cast("int"))
         return rows.sortWithinPartitions(TURN), np.bincount(keyed.keys % tasks, minlength=tasks).tolist()
 
     def _call_number(self, batch: FetchBatch) -> Column:

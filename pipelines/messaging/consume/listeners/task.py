@@ -146,7 +146,8 @@ class _CallScheduler:
         if self._error_chars > task.max_error_chars or (is_sorted and finished.outcome.invalid_result):
             self._deadline = -math.inf
         if self._turns is not None:
-            self._turns.pace.note(*plan.started(results))
+            if self._turns.pace.rate is not None:
+                self._turns.pace.note(*plan.started(results))
             self._has_crashed = any(isinstance(each, CallFailure) for each in results.reported.values())
             is_held = np.isin(batch.column("physical_offset"), finished.outcome.held["source_offset"])
             self._stopped_keys = np.union1d(self._stopped_keys, batch.column(KEY).to_numpy()[is_held])

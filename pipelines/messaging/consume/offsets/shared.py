@@ -10,6 +10,7 @@ from typing import Any, Protocol
 
 import pyarrow as pa
 
+from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.offsets.committed import CommittedOffsets
 from commitlake.pipelines.storage.store.context import JobContext
@@ -59,6 +60,9 @@ class SharedCommits:
                 context.commit(plan)
             for tracker, result in included:
                 tracker.note_committed(result)
+            for tracker in (each for each in trackers if each.has_deferred_in(context.store.uri)):
+                with suppress(StoreError):  # its own next commit reports that
+                    tracker.note_committed(context.commit(tracker.plan_deferred).result)
 
     @contextmanager
     def others(self, own: Deferring | None, uri: str) -> Iterator[list[Deferring]]:

@@ -103,6 +103,11 @@ class QueueBuffer:
         return min([self._first_waiting(), *(int(offsets[0]) for offsets, _ in self._taken.values())])
 
     @property
+    def settled_entries(self) -> int:
+        """The number of the queue's entries that are settled."""
+        return self.settled_to
+
+    @property
     def is_in_use(self) -> bool:
         """Whether a process has any of the messages."""
         return bool(self._taken)

@@ -128,6 +128,11 @@ class BufferedReader(ClientReader):
         """Whether a send-back would make room for a pull."""
         return False
 
+    @property
+    def has_sent(self) -> bool:
+        """Whether a send-back has ended in another thread, and awaits the next settlement."""
+        return False
+
     def wants_more(self) -> bool:
         """Return whether a pull is due."""
         return self._pool.wants_pull(self._buffer_ends())

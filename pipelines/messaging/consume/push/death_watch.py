@@ -58,9 +58,9 @@ class DeathWatch:
             self._seen = locks.held, takeovers
             return
         queues = pool.queues()
-        spans = {name: (each.buffer.settled_to, each.end) for name, each in queues.items()}
+        spans = {name: (each.buffer.settled_entries, each.end) for name, each in queues.items()}
         offsets = {name: offset for name, (offset, _) in spans.items()}
-        self._forget_settled(offsets)
+        self._forget_settled({name: each.buffer.settled_to for name, each in queues.items()})
         if locks.takeovers != takeovers:
             self._watched = spans
             self._began = time.monotonic()

@@ -34,6 +34,10 @@ class KeyedBuffer(QueueBuffer):
         return self.backlog.lowest
 
     @property
+    def settled_entries(self) -> int:
+        return self.backlog.settled.front - self.backlog.settled.waiting
+
+    @property
     def has_progress(self) -> bool:
         return bool(self.progress.delivered or self.unsent) or self.backlog.has_changed
 

@@ -9,6 +9,7 @@ from itertools import chain
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from commitlake.pipelines.engine.plugins.rate_limit import RateLimit
 from commitlake.pipelines.messaging.consume.flow import Flow
@@ -24,7 +25,6 @@ from commitlake.pipelines.messaging.consume.keys.turns import (
 )
 from commitlake.pipelines.messaging.consume.priorities import urgency_levels
 from commitlake.pipelines.messaging.consume.push.call_gate import GATE
-from commitlake.pipelines.messaging.consume.push.key_order import share_keys
 from commitlake.pipelines.messaging.consume.push.keyed_buffer import KeyedBuffer
 from commitlake.pipelines.messaging.consume.push.pool import MessagePool
 from commitlake.pipelines.messaging.consume.push.portions import (
@@ -45,7 +45,7 @@ from commitlake.pipelines.messaging.consume.skipping.clearance import Clearance
 # A chunk has at least this many calls per thread, and only those that their key's rate allows within this time.
 _CALLS_PER_THREAD, _RATE_SECONDS = 8, 0.9
 # One key may fill this part of a buffer's bytes.
-_KEY_PART = 0.25
+_KEY_PART = 0.2
 
 
 def keyed(queue: BufferedQueue) -> KeyedBuffer:
@@ -61,6 +61,24 @@ class KeyedPool(MessagePool):
     ) -> None:
         super().__init__(settings, stopped_at)
         self._now_ms = now_ms
+        self._part = 0
+
+    @property
+    def awaits_send_back(self) -> bool:
+        with self._lock:
+            queues = [each for each in self._queues.values() if each.buffer.progress.failed]
+            if any(keyed(each).unsent or each.send_back_error for each in self._queues.values()):
+                return False
+            return any(
+                keyed(each).backlog.front < each.end
+                and 2 * len(each.buffer.progress.failed) >= self.capacity().keys
+                for each in queues
+            )
+
+    def note_send_back_ended(self) -> None:
+        with self._lock:
+            self._ask_for_poll()
+            self.notify()
 
     def held_keys(self) -> Collection[int]:
         with self._lock:
@@ -110,7 +128,9 @@ class KeyedPool(MessagePool):
             entries = buffer.backlog.unfetched(end, held)
             if not len(entries) or buffer.size_bytes > limit * part:
                 return entries[:0]
-            return buffer.backlog.within_bytes(entries, limit * _KEY_PART, part)
+            # The buffer's second half is kept for the first message of each key.
+            per_key = limit * _KEY_PART if buffer.size_bytes <= limit / 2 * part else 1
+            return buffer.backlog.within_bytes(entries, per_key, part)
 
     def free_bytes(self, queue: BufferedQueue) -> int:
         with self._lock:
@@ -129,16 +149,9 @@ class KeyedPool(MessagePool):
                 if self._has(queue) and queue.buffer.epoch == epoch
             }
             added = [rows for rows, _ in current.values() if rows is not None]
-            if (
-                self._settings.options.newest_only
-            ):  # fetched again, the older messages are found to be replaced
-                for queue in [
-                    each for each in self._queues.values() if share_keys(self._callable(each), added)
-                ]:
-                    self.rewind(queue)
+            self._drop_replaced(added)
             for queue, (rows, asked) in current.items():
-                earlier = queue.clearance if queue.buffer.messages else None
-                queue.clearance = clearance if earlier is None else earlier & clearance
+                queue.add_clearance(clearance)
                 keyed(queue).add_fetched(rows, asked)
             if added:
                 self._recall()  # so that the new keys get their turns
@@ -227,6 +240,8 @@ class KeyedPool(MessagePool):
                 ]
             if report.uncalled or report.suspects:
                 self.obey_holds()
+            if report.failed and self.awaits_send_back:
+                self._ask_for_poll()
 
     def hold_for_listener(self) -> None:
         self.obey_holds()
@@ -245,10 +260,11 @@ class KeyedPool(MessagePool):
         if options.is_serial or options.max_rate_per_key is not None:
             # One process at a time keeps a key's order or rate, so each takes only its part of the keys.
             taken = _column([each for each in self._chunks if each.is_open or options.is_serial], KEY)
-            is_eligible = ~np.isin(keys, taken)
-            if processes > 1 and not len(taken) and len(distinct := np.unique(keys)) > 1:
-                due = self._flow.key_pace.due.of(distinct)
-                is_eligible = np.isin(keys, distinct[np.argsort(due, kind="stable")[::processes]])
+            is_eligible = ~pc.is_in(keys, pa.array(taken)).to_numpy(zero_copy_only=False)
+            if processes > 1 and not len(taken):
+                self._part = (self._part + 1) % processes
+                is_own = keys % processes == self._part
+                is_eligible = is_own if is_own.any() else is_eligible
         if options.newest_only:
             running = _column(self._chunks, "key_hash")
             hashes = np.concatenate([each.column("key_hash") for each in buffers])

@@ -39,6 +39,9 @@ from commitlake.pipelines.reading.filter.class_filters import ClassFilter
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.threads import spark_thread_pool
 
+# An urgent queue whose keys have needed no survey for this long is slower than its pulls.
+_URGENT_SECONDS = 2.0
+
 
 @dataclass(frozen=True)
 class _Sending:
@@ -88,14 +91,24 @@ class KeyedReader(BufferedReader):
             self._pool.unsettled().get(each) for each in self.queues.values()
         )
 
+    def wants_more(self) -> bool:
+        later = self._outranked()
+        return self._pool.wants_pull(
+            {each: end for each, end in self._buffer_ends().items() if each.queue not in later}
+        )
+
     def pull(self) -> bool:
         pool, ends = self._pool, self._current_ends()
         queues = {queue: each for queue, each in self.queues.items() if pool.is_read(each)}
-        self._pull_ahead(queues, ends)
+        backlogs = {queue: keyed(each).backlog for queue, each in queues.items()}
+        with pool.lock:
+            has_listed = any(each.has_listed for each in backlogs.values())
+        has_pulled = not has_listed and self._pull_ahead(queues, ends)
         held = pool.held_keys()
-        self._keys.survey(
-            {queue: keyed(each).backlog for queue, each in queues.items()}, held, pool.capacity()
-        )
+        if not has_pulled:
+            self._keys.survey(backlogs, held, pool.capacity())
+        later = self._outranked()
+        queues = {queue: each for queue, each in queues.items() if queue not in later}
         with pool.lock:
             epochs = {queue: each.buffer.epoch for queue, each in queues.items()}
             unfetched = {queue: pool.fetchable(each, ends[queue], held) for queue, each in queues.items()}
@@ -104,8 +117,11 @@ class KeyedReader(BufferedReader):
         batch, found = self._collect(self._cleared(self._keys.fetch(chosen.entries)))
         fetched = {}
         for each in batch.ranges:  # a class filter that raises shortens them
-            asked = chosen.entries[each.queue]["offset"]
-            fetched[queues[each.queue]] = found[each].rows, asked[asked < each.to_offset], epochs[each.queue]
+            asked, rows = chosen.entries[each.queue]["offset"], found[each].rows
+            asked = asked[asked < each.to_offset]
+            fetched[queues[each.queue]] = rows, asked, epochs[each.queue]
+            matched = len(found[each].already) + (0 if rows is None else rows.num_rows)
+            self._keys.note_passed(each.queue, len(asked), min(matched, len(asked)), NO_KEYS)
         self._count_taken(pool.add_fetched(fetched, self._clearance))
         return True
 
@@ -114,6 +130,8 @@ class KeyedReader(BufferedReader):
         is_last = next_in_seconds == math.inf or self._pool.is_clogged
         error = self._end_sending(waits=is_last)
         if self._sending is None and (error is None or is_last):
+            if not is_last and self.has_unsent:
+                self._commit_positions()  # steady failures leave no other moment for it
             self._begin_sending(next_in_seconds)
             error = self._end_sending(waits=is_last)
         self._commit_positions()
@@ -125,6 +143,10 @@ class KeyedReader(BufferedReader):
         self._run.flow.read_key_holds(snapshot, self._run.group.group)
         self._pool.obey_holds()
 
+    @property
+    def has_sent(self) -> bool:
+        return self._sending is not None and self._sending.counts.done()
+
     def close(self) -> None:
         if (sending := self._sending) is not None:
             self._sending = None
@@ -135,12 +157,24 @@ class KeyedReader(BufferedReader):
         backlog = KeyedBacklog(self._keys.positions_of(queue), self._keys.rule_of(queue))
         return KeyedBuffer(backlog, lambda: context.now_ms)
 
+    def _outranked(self) -> set[Queue]:
+        """Select the queues that wait for a more urgent one. They may use the threads that a slow urgent key leaves idle."""
+        pool = self._pool
+        if not self._urgency:
+            return set()
+        backlogs = {queue: keyed(each).backlog for queue, each in self.queues.items() if pool.is_read(each)}
+        seconds = _URGENT_SECONDS if self._run.remaining() == (None, None) else math.inf
+        return self._keys.outranked(backlogs, pool.held_keys(), pool.capacity(), seconds)
+
     def _current_ends(self) -> dict[Queue, int]:
         with self._lock:
             return dict(self._ends)
 
-    def _pull_ahead(self, queues: Mapping[Queue, BufferedQueue], ends: Mapping[Queue, int]) -> None:
-        """Move the fronts without a survey, if the job's shared pull has the messages or if no key lags."""
+    def _pull_ahead(self, queues: Mapping[Queue, BufferedQueue], ends: Mapping[Queue, int]) -> bool:
+        """Move the fronts without a survey, if the job's shared pull has the messages or if no key lags.
+
+        Returns whether the next pull can probably do the same.
+        """
         run, pool = self._run, self._pool
         backlogs = {queue: keyed(each).backlog for queue, each in queues.items()}
         with pool.lock:
@@ -155,16 +189,16 @@ class KeyedReader(BufferedReader):
                 for queue, at in starts.items()
             }
             epochs = {queue: each.buffer.epoch for queue, each in queues.items()}
-            is_plain = all(each.is_plain for each in backlogs.values())
+            is_plain = not self._urgency and not any(len(each.lagging_keys) for each in backlogs.values())
             max_bytes = min(MAX_PULL_BYTES, sum(pool.free_bytes(queues[queue]) for queue in starts))
         if max_bytes <= 0 or self._offsets.finished.by_queue or run.remaining() != (None, None):
-            return
+            return False
         found = self._read_tail(next_ranges(starts, ends, self._generations, MAX_PENDING), max_bytes, {})
         if found is None and is_plain and self._class_filter is None and not run.skips.has_any:
             found = self._read_log(starts, within, self._entries_in(max_bytes), max_bytes, {})
         # A range's count must include the messages that need no call, because its surveys find them again.
         if found is None or any(len(each.already) for each in found.values()):
-            return
+            return False
         fetched = {}
         for span, pulled in found.items():
             backlog, rows, entries = backlogs[span.queue], pulled.rows, NO_ENTRIES
@@ -173,16 +207,18 @@ class KeyedReader(BufferedReader):
                 entries = entries_of(rows.rename_columns({KEY: "key"}).append_column("source", rows[KEY]))
             with pool.lock:
                 backlog.admit(Request(span.from_offset, span.to_offset, (), NO_KEYS), entries, held, capacity)
-                asked = backlog.unfetched(span.to_offset, held)["offset"]
-            asked, passed = (
-                asked[asked >= span.from_offset],
-                entries["key"][entries["offset"] < backlog.front],
-            )
+                new, older = (
+                    pool.fetchable(queues[span.queue], span.to_offset, held),
+                    backlog.unfetched(span.from_offset, held),
+                )
+            asked = new["offset"][~np.isin(new["key"], older["key"])]  # a key's messages keep their order
+            passed = entries["key"][entries["offset"] < backlog.front]
             self._keys.note_passed(span.queue, backlog.front - span.from_offset, len(passed), passed)
             if rows is not None and len(asked) < rows.num_rows:
                 rows = rows.filter(np.isin(entries["offset"], asked)) if len(asked) else None
             fetched[queues[span.queue]] = rows, asked, epochs[span.queue]
         self._count_taken(pool.add_fetched(fetched, self._clearance))
+        return is_plain and not any(len(each.lagging_keys) for each in backlogs.values())
 
     def _begin_sending(self, next_in_seconds: float) -> None:
         run, pool, unsettled = self._run, self._pool, self._pool.unsettled()
@@ -194,7 +230,9 @@ class KeyedReader(BufferedReader):
         if failed := [row for each in queues for row in unsettled[each] if not row["is_suspended"]]:
             has_failed = any(each.send_back_error for each in queues)
             is_recent = time.monotonic() + next_in_seconds < run.tally.sent_back_at + SEND_BACK_SECONDS
-            if self._may_hold(failed, next_in_seconds) or (has_failed and is_recent):
+            if (self._may_hold(failed, next_in_seconds) and not pool.awaits_send_back) or (
+                has_failed and is_recent
+            ):
                 return
             run.tally.sent_back_at = time.monotonic()
         with pool.lock:
@@ -210,6 +248,7 @@ class KeyedReader(BufferedReader):
 
         if failed:
             counts = thread.enter_context(spark_thread_pool(run.context.spark)).submit(send)
+            counts.add_done_callback(lambda _: pool.note_send_back_ended())
         else:
             counts = Future()
             counts.set_result({})
@@ -265,7 +304,10 @@ class KeyedReader(BufferedReader):
             # A commit would wait for the store's lock, which the send-back needs too.
             if not changed or (self._sending is not None and not has_hold):
                 return
-            positions = {each: keyed(each).backlog.positions(run.context.now_ms) for each in changed}
+            positions = {
+                each: keyed(each).backlog.positions(run.flow.time_of_holds(run.context.now_ms))
+                for each in changed
+            }
         try:
             lost = self._commit_keys(
                 {each.queue: own for each, own in positions.items()}, may_defer=not has_hold

@@ -114,6 +114,11 @@ class MessagePool:
         return self._error_chars > MAX_ERROR_CHARS
 
     @property
+    def awaits_send_back(self) -> bool:
+        """Whether failures that no thread is sending back keep a queue's new messages from being pulled."""
+        return False
+
+    @property
     def is_stopping(self) -> bool:
         return self._stopping_since() < math.inf
 
@@ -333,16 +338,10 @@ class MessagePool:
         """Add the messages of a pull, except those that were dropped meanwhile. Return the added ones."""
         with self._lock:
             added, newest_only = [], self._settings.options.newest_only
-            if newest_only:  # pulled again, the older messages are found to be replaced
-                new = [each.rows for each in pulls.values() if each.rows is not None]
-                for queue in [
-                    each for each in self._queues.values() if share_keys(self._callable(each), new)
-                ]:
-                    self.rewind(queue)
+            self._drop_replaced([each.rows for each in pulls.values() if each.rows is not None])
             for queue, each in pulls.items():
                 if self._has(queue) and queue.buffer.epoch == each.vacancy.epoch:
-                    earlier = queue.clearance if queue.buffer.messages else None
-                    queue.clearance = each.clearance if earlier is None else earlier & each.clearance
+                    queue.add_clearance(each.clearance)
                     if newest_only and each.rows is not None:
                         await_same_keys(queue, each.rows, self._chunks)
                     queue.buffer.add(each.rows, each.end, each.already)
@@ -513,6 +512,12 @@ class MessagePool:
     def _stopping_since(self) -> float:
         return min(self._stopped_at(), self._finishing_since)
 
+    def _drop_replaced(self, new: Sequence[pa.RecordBatch]) -> None:
+        """With `newest_only`, have older messages pulled again, which finds them to be replaced."""
+        for queue in self._queues.values() if self._settings.options.newest_only else ():
+            if share_keys(self._callable(queue), new):
+                self.rewind(queue)
+
     def _callable(self, queue: BufferedQueue) -> list[pa.RecordBatch]:
         return [*queue.buffer.waiting, *(rows for chunk in self._chunks for rows in chunk.rows_of(queue))]
 
@@ -560,7 +565,7 @@ class MessagePool:
                 *(each for each in queues if self._has_calls(each, now)),
             ]
             waiting = self._outranked(with_calls)
-            queues = [each for each in queues if each.queue not in waiting]
+            queues = [each for each in queues if each.queue not in waiting or each.buffer.is_draining]
         if held_last := self._flow.held_last:
             queues = [
                 each
@@ -595,7 +600,9 @@ class MessagePool:
             for each, end in ends.items()
             if each.buffer.pulled_to < min(end, each.buffer.pull_limit) and not each.buffer.is_blocked
         )
-        return {each: end for each, end in ends.items() if each.queue not in waiting}
+        return {
+            each: end for each, end in ends.items() if each.queue not in waiting or each.buffer.is_draining
+        }
 
     def _note_calls(self, messages: int, seconds: float) -> None:
         """Learn the listener's pace from calls that have ended, and ask for a pull if they have made room."""

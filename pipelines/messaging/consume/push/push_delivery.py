@@ -227,6 +227,7 @@ class PushDelivery(Delivery):
         )
         if run.limits == RunLimits():  # a limit is a rate per interval
             pool.call_on_room(self._schedule.wake)
+            run.has_yielded |= any(each.has_sent for each in self._readers)
         self._raise_failure()
 
     def halt(self, seconds: float) -> bool:
@@ -317,6 +318,8 @@ class PushDelivery(Delivery):
                 pulling = list(self._readers)
             if any(each.must_yield(self._context.store.snapshot()) for each in pulling):
                 break
+            if any(each.has_sent for each in pulling) or pool.awaits_send_back:
+                self.settle(min(run.poll.next_in_seconds, pacing.COMMIT_SECONDS))
             if not any(each.wants_more() for each in pulling):
                 if run.poll.is_last_poll and not is_busy and any(each.has_unsent for each in pulling):
                     self.settle()

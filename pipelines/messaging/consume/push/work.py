@@ -65,6 +65,10 @@ class BufferedQueue:
         first = self.buffer.next_waiting if self.suspects.ranges else -1
         return self.suspects.first_from(first) == first
 
+    def add_clearance(self, new: Clearance) -> None:
+        """Account for the messages that are about to be added to the buffer."""
+        self.clearance = self.clearance & new if self.clearance is not None and self.buffer.messages else new
+
     def is_stopped(self, options: CallOptions) -> bool:
         """Return whether the next message has got the job killed too often, and may not become a dead letter."""
         if not (self.suspects.deaths and options.retries_forever and self.buffer.waiting_messages):

@@ -15,8 +15,9 @@ from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.fetching.batches import FetchBatch
 from commitlake.pipelines.messaging.consume.key_reader import MAX_PENDING, ChosenEntries, KeyReader
 from commitlake.pipelines.messaging.consume.keys.backlog import Capacity, KeyedBacklog
-from commitlake.pipelines.messaging.consume.keys.turns import KEY, TURN, TurnSource
+from commitlake.pipelines.messaging.consume.keys.turns import KEY, NO_KEYS, TURN, TurnSource
 from commitlake.pipelines.messaging.consume.listeners.batch_job import BatchJob, KeyedRows
+from commitlake.pipelines.messaging.consume.listeners.distribution import Distribution
 from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.priorities import urgency_levels
 from commitlake.pipelines.messaging.consume.queues import Queue
@@ -43,7 +44,13 @@ class KeyedTaskReader(TaskReader):
         delivery: BatchJob,
         kept: KeptBacklogs,
     ) -> None:
-        super().__init__(run, offsets, class_filter, delivery, must_sort=True)
+        super().__init__(
+            run,
+            offsets,
+            class_filter,
+            delivery,
+            must_sort=run.flow.rate is not None or run.flow.key_pace.rate is not None,
+        )
         self._keys = KeyReader(run, offsets, self._position, self._skipper, lambda: self._ends, self._urgency)
         self._backlogs: dict[Queue, KeyedBacklog] = {}
         self._chosen = ChosenEntries({}, {}, None)
@@ -68,7 +75,12 @@ class KeyedTaskReader(TaskReader):
                 min(max(count, pacing.FIRST_ENTRIES // len(backlogs)), most), most, options.batch_size
             )
             self._keys.survey(backlogs, held, capacity)
-            unfetched = {queue: each.unfetched(self._ends[queue], held) for queue, each in backlogs.items()}
+            later = self._keys.outranked(backlogs, held, capacity)
+            unfetched = {
+                queue: each.unfetched(self._ends[queue], held)
+                for queue, each in backlogs.items()
+                if queue not in later
+            }
             if (
                 chosen := self._keys.choose(unfetched, count, pacing.MAX_SORTED_BYTES, run.batch_seconds())
             ) is not None:
@@ -92,12 +104,16 @@ class KeyedTaskReader(TaskReader):
         if more is not None and pace.rate is None:
             more = np.concatenate([more, *(each.lagging_keys for each in self._backlogs.values())])
         levels = urgency_levels([each.queue for each in batch.ranges], self._urgency)
+        # A fast listener needs no shuffle if the order of the calls does not matter.
+        keys = np.sort(entries["key"])
+        is_direct = self._pace.is_direct and not any(levels) and (keys[1:] != keys[:-1]).all()
+        self._distribution = Distribution.DIRECT if is_direct else Distribution.SORTED
         return KeyedRows(columns, entries["key"], TurnSource(levels, pace, more))
 
     def _settle(self, batch: FetchBatch, outcome: BatchOutcome, seconds: float) -> None:
         run, held, unsent = self._run, outcome.held, []
         if not self._was_starved:
-            self._pace = self._pace.after(outcome.delivered.num_rows, seconds, None)
+            self._adapt_pace(outcome.delivered.num_rows, seconds, outcome)
         try:
             self._send_back(batch.ranges, outcome)
         except StoreError as error:
@@ -109,8 +125,8 @@ class KeyedTaskReader(TaskReader):
                 for rows in (outcome.delivered, outcome.pending, held)
             )
             # The tasks' clocks may differ from the driver's, so each key counts as called just now.
-            keys = np.unique(backlog.entries_at(called)["key"])
-            sizes = np.full(len(keys), run.options.batch_size)
+            keys, counts = np.unique(backlog.entries_at(called)["key"], return_counts=True)
+            sizes = np.minimum(counts, run.options.batch_size)
             run.flow.key_pace.note(keys, np.full(len(keys), time.time()), sizes)
             backlog.hold(
                 holding,
@@ -118,10 +134,14 @@ class KeyedTaskReader(TaskReader):
             )
             asked = self._chosen.entries[each.queue]["offset"]
             finished = np.setdiff1d(asked[asked < each.to_offset], np.concatenate([left, holding]))
-            if (
-                index in unsent
-            ):  # the failures may have stayed on the executors, so the successes are not known
-                finished = finished[finished < outcome.before_send_backs().first_pending(index)]
+            matched = len(called) - len(holding) + batch.already.filter(is_own).num_rows
+            self._keys.note_passed(each.queue, len(finished), min(matched, len(finished)), NO_KEYS)
+            # The failures may have stayed on the executors, so the successes are not known.
+            if index in unsent:
+                finished = finished[
+                    finished
+                    < np.min(outcome.before_send_backs().pending.filter(is_own)["queue_offset"].to_numpy())
+                ]
                 self._ends[each.queue] = 0
             backlog.finish(finished)
         run.tally.log.kept(held, holds_key=True)
@@ -129,7 +149,8 @@ class KeyedTaskReader(TaskReader):
 
     def _commit_positions(self, may_defer: bool) -> None:
         changed = [queue for queue in self._starts if self._backlogs[queue].has_changed]
-        positions = {queue: self._backlogs[queue].positions(self._run.context.now_ms) for queue in changed}
+        now_ms = self._run.flow.time_of_holds(self._run.context.now_ms)
+        positions = {queue: self._backlogs[queue].positions(now_ms) for queue in changed}
         lost = self._commit_keys(positions, may_defer) if positions else ()
         for queue, own in positions.items():
             self._backlogs[queue].settled, self._starts[queue] = own, own.lowest

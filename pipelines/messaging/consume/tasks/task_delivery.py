@@ -1,8 +1,10 @@
 """Deliver a consumer's messages in Spark tasks, or to a DataFrame listener on the driver. Calls end with their poll."""
 
 import math
+from collections import deque
 from collections.abc import Mapping, Sequence
 from functools import cached_property
+from itertools import zip_longest
 from typing import Any
 
 from commitlake.pipelines.messaging.consume.arguments import ConsumerArguments
@@ -53,22 +55,21 @@ class TaskDelivery(Delivery):
         batches = BatchJob(
             self._context, self._listener, run.options, run.poll.max_tasks, run.flow, overrun_seconds
         )
-        reached: list[tuple[Queue, int]] = []
-        failure = None
         # A group that has just been held may be held again, which would leave gaps in an unsorted batch.
         must_sort = self._arguments.rebalance or run.flow.rate is not None or bool(run.flow.held_last)
+        readers: list[TaskReader] = []
         for tracker in trackers:
             class_filter = class_filters.get(tracker.client.selection.subscription)
             if run.options.fair_by is None:
-                reader = TaskReader(run, tracker, class_filter, batches, must_sort=must_sort)
+                readers.append(TaskReader(run, tracker, class_filter, batches, must_sort=must_sort))
+                deque(readers[-1].read(), maxlen=0)
             else:
-                reader = KeyedTaskReader(run, tracker, class_filter, batches, self._backlogs)
-            reader.read()
-            reached += reader.reached.items()
-            failure = failure or reader.send_back_error
-        self._reached = reached
-        if failure is not None:
-            raise failure
+                readers.append(KeyedTaskReader(run, tracker, class_filter, batches, self._backlogs))
+        if run.options.fair_by is not None:  # the topics take turns, as their keys do
+            deque(zip_longest(*(each.read() for each in readers)), maxlen=0)
+        self._reached = [each for reader in readers for each in reader.reached.items()]
+        if failures := [each.send_back_error for each in readers if each.send_back_error is not None]:
+            raise failures[0]
 
     def needs_poll(self, snapshot: Snapshot) -> bool:
         ends = read_unverified_log_offsets(snapshot)

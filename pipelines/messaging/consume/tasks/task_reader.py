@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 
 from commitlake.pipelines.engine.plugins.call_runner import STOP_CHECK_SECONDS
 from commitlake.pipelines.engine.plugins.permits import UNANSWERED_SECONDS
@@ -70,8 +70,8 @@ class TaskReader(ClientReader):
         """The next offset to read in each of the client's queues."""
         return {**self._position.starts, **self._starts}
 
-    def read(self) -> None:
-        """Consume until the queues are drained or the run reaches a limit."""
+    def read(self) -> Iterator[None]:
+        """Consume until the queues are drained or the run reaches a limit. Yield after each batch."""
         run = self._run
         while self._may_fetch():
             fetched_at = time.monotonic()
@@ -81,6 +81,7 @@ class TaskReader(ClientReader):
                 watch = self._watch_for(batch, fetched_at)
                 self._consume(batch, staging, watch)
             self._expects_cancellations |= watch.is_revoked
+            yield
         self._offsets.flush()
 
     def _may_fetch(self) -> bool:
@@ -135,6 +136,7 @@ class TaskReader(ClientReader):
         run, began = self._run, time.monotonic()
         batch = self._filtered(batch)
         filter_seconds = time.monotonic() - began
+        keyed = self._keyed_rows(batch)
         with GATE.entered():
             if not watch.may_begin():
                 self._was_starved = True
@@ -147,7 +149,7 @@ class TaskReader(ClientReader):
                 staging,
                 watch.watching(),
                 self._distribution,
-                self._keyed_rows(batch),
+                keyed,
             )
         self._has_called = True
         self._was_starved = bool(outcome.pending.num_rows and not outcome.delivered.num_rows)

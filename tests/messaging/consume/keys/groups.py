@@ -25,6 +25,8 @@ def listen(message):
         time.sleep(0.01)
     if applies("busy", body):
         raise RetryLater("2m")
+    if applies("brief", body):
+        raise RetryLater("1ms")
     if applies("crash", body):
         os._exit(7)
     return ConsumeStatus.RECONSUME_LATER if applies("fail", body) else ConsumeStatus.CONSUME_SUCCESS
@@ -64,7 +66,7 @@ class Tenants(RunningInstances):
         self.store.run_cycle(self.store.spark.createDataFrame(rows), now_ms=now_ms, maintain=False)
 
     def set(self, **behaviours):
-        """Make some tenants or bodies `busy`, `slow`, `fail` or `crash`, and all others succeed."""
+        """Make some tenants or bodies `busy`, `brief`ly busy, `slow`, `fail` or `crash`, and all others succeed."""
         wanted = {f"{what}-{name}" for what, names in behaviours.items() for name in names.split()}
         for file in self.directory.glob("*-*"):
             if file.name not in wanted:

@@ -177,3 +177,18 @@ def test_positions_always_name_exactly_the_unfinished_messages(seed, monkeypatch
         call(1)
     assert queue.backlog.positions(0) == KeyPositions(len(queue.log))
     assert called | recorded == {*range(len(queue.log))}
+
+
+def test_many_keys_with_large_calls_stay_within_the_capacity():
+    queue = Queue(((n % 450, 0) for n in range(90_000)), Capacity(1_000, 9_000, call_size=100))
+    queue.fill()
+    assert len(queue.pending()) <= 9_000
+
+
+def test_message_that_returns_after_a_filter_change_is_surveyed_again():
+    queue = Queue([(1, 0), (2, 0)])
+    queue.fill()
+    queue.backlog.mark(np.array([0]), is_fetched=True)
+    queue.backlog.adopt(FIRST._replace(expression="paid"))
+    queue.backlog.mark(np.array([0]), is_fetched=False)
+    assert (len(queue.pending()), queue.backlog.request(2, (), CAPACITY).listed.tolist()) == (0, [0, 1])

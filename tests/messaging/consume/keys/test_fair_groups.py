@@ -6,6 +6,7 @@ import time
 import pytest
 
 from commitlake import BadInput
+from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.push import keyed_reader
 from commitlake.pipelines.reading.query.key_positions import read_key_positions
 from tests.harness import START_MS
@@ -232,3 +233,45 @@ def test_urgent_message_overtakes_the_buffers(tenants, fair_by):
     until(lambda: "u0" in called(tenants), instance)
     calls = tenants.timed_calls()
     assert len([at for _, at in calls if pulled_at < at < dict(calls)["u0"]]) <= 1
+
+
+@in_both
+def test_urgent_backlog_goes_first_although_its_key_lags(tenants, delivery):
+    tenants.store.create_topic("T", priorities=2)
+    tenants.put([*bodies("a", 30), *bodies("u", 30)], priority=lambda body: int(body[0] == "u"))
+    tenants.run(delivery, max_messages=20)
+    assert tenants.calls() == bodies("u", 20)
+
+
+@in_both
+def test_single_run_ends_although_its_holds_are_over(group, delivery):
+    group.put([*bodies("d", 3), "a0"], now_ms=None)
+    group.set(brief="d")
+    assert (group.run(delivery, None).consumed, sorted(group.calls())) == (1, ["a0", "d0"])
+
+
+def test_successes_are_committed_while_failures_keep_coming(group, monkeypatch):
+    monkeypatch.setattr(pacing, "COMMIT_SECONDS", 0)
+    monkeypatch.setattr(keyed_reader.KeyedReader, "_may_hold", lambda *_: False)
+    monkeypatch.setattr(keyed_reader.KeyedReader, "has_sent", False)
+    may_end, send_back = threading.Event(), keyed_reader.send_back_failures
+    monkeypatch.setattr(
+        keyed_reader, "send_back_failures", lambda *given: may_end.wait(120) and send_back(*given)
+    )
+    group.put(["f0", "a0"])
+    group.set(fail="f")
+    instance = group.begin()
+    try:
+        until(lambda: left(group) == {"T": (0, 2, 1)}, instance)
+    finally:
+        may_end.set()
+
+
+def test_topics_take_turns_in_tasks(group):
+    group.store.create_topic("U", queues=1)
+    group.put(bodies("a", 30))
+    group.put(bodies("b", 30), topic="U")
+    for topic in "TU":
+        group.store.subscribe(group="g", topic=topic)
+    group.store.consume(group="g", listener=f"{group.module}:listen", fair_by="tenant", max_messages=8)
+    assert sorted(group.calls()) == [*bodies("a", 4), *bodies("b", 4)]

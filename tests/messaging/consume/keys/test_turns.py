@@ -40,7 +40,9 @@ def chosen(text, pace=None, levels=(0, 0), size=1, count=99, seconds=1, first_qu
     [
         ("aaaabcb", {}, ("abcabaa", "")),
         ("aaaabbb", {"size": 2}, ("aabbaab", "")),
-        ("aaaab", {"count": 3}, ("aba", "a")),
+        ("aaaab", {"count": 3}, ("aba", None)),
+        ("a" * 20 + "b", {"count": 2}, ("ab", None)),
+        ("abcdefgh", {"count": 1}, ("a", None)),
         ("abcd", {"count": 2}, ("ab", None)),
         ("aaAA", {}, ("aAaA", "")),
         ("aaAA", {"first_queue": 1}, ("AaAa", "")),
