@@ -145,8 +145,8 @@ class KeyedBacklog:
         if awaited is not None and len(self._ranges) >= MAX_LAGGING_KEYS and not self._low([awaited], 0.5):
             return 0
         aside = np.fromiter({*self._ranges, *held}, np.int64)
-        free = min(np.count_nonzero(self._pending.of(aside)), MAX_LAGGING_KEYS)
-        return max(capacity.keys - int(np.count_nonzero(self._pending.values)) + int(free), 0)
+        free = min(int(np.count_nonzero(self._pending.of(aside))), MAX_LAGGING_KEYS)
+        return max(capacity.keys - int(np.count_nonzero(self._pending.values)) + free, 0)
 
     def is_front_due(self, end: int, held: Collection[int], capacity: Capacity) -> bool:
         """Return whether the front can advance far enough to be worth a query."""

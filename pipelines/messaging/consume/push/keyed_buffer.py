@@ -9,6 +9,7 @@ import pyarrow as pa
 from commitlake.pipelines.messaging.consume.keys.backlog import KeyedBacklog
 from commitlake.pipelines.messaging.consume.keys.turns import KEY, NO_KEYS
 from commitlake.pipelines.messaging.consume.push.buffer import Progress, QueueBuffer, joined_rows
+from commitlake.pipelines.messaging.consume.push.work import BufferedQueue
 
 # Beyond this many batches, the small ones are merged.
 _MAX_BATCHES, _SMALL_ROWS = 32, 1_000
@@ -47,10 +48,6 @@ class KeyedBuffer(QueueBuffer):
 
     def continues(self, stored: QueueBuffer) -> bool:
         return isinstance(stored, KeyedBuffer) and stored.backlog.settled == self.backlog.settled
-
-    def column(self, name: str) -> np.ndarray:
-        """Return a column of the `waiting` messages."""
-        return np.concatenate([NO_KEYS, *(each[name].fill_null(0).to_numpy() for each in self.waiting)])
 
     @property
     def suspect_count(self) -> int:
@@ -145,6 +142,11 @@ class KeyedBuffer(QueueBuffer):
                     removed.append(head if is_selected[:end].all() else head.filter(is_selected[:end]))
                     self._count(removed[-1], -1)
         return removed
+
+
+def keyed(queue: BufferedQueue) -> KeyedBuffer:
+    assert isinstance(queue.buffer, KeyedBuffer)
+    return queue.buffer
 
 
 def _offsets_in(failed: Sequence[dict[str, Any]]) -> np.ndarray:

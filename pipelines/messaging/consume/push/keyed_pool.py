@@ -5,11 +5,9 @@ A process has one open chunk at a time, with the next calls of every key. `Turns
 
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from itertools import chain
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from commitlake.pipelines.engine.plugins.rate_limit import RateLimit
 from commitlake.pipelines.messaging.consume.flow import Flow
@@ -17,15 +15,12 @@ from commitlake.pipelines.messaging.consume.key_reader import MAX_PENDING
 from commitlake.pipelines.messaging.consume.keys.backlog import Capacity, KeyedBacklog
 from commitlake.pipelines.messaging.consume.keys.turns import (
     KEY,
-    NO_KEYS,
     TURN,
-    Candidates,
-    TurnSource,
-    choose_turns,
 )
 from commitlake.pipelines.messaging.consume.priorities import urgency_levels
 from commitlake.pipelines.messaging.consume.push.call_gate import GATE
-from commitlake.pipelines.messaging.consume.push.keyed_buffer import KeyedBuffer
+from commitlake.pipelines.messaging.consume.push.keyed_buffer import keyed
+from commitlake.pipelines.messaging.consume.push.keyed_portions import WaitingMessages, column_of
 from commitlake.pipelines.messaging.consume.push.pool import MessagePool
 from commitlake.pipelines.messaging.consume.push.portions import (
     CHUNK_SECONDS,
@@ -42,15 +37,10 @@ from commitlake.pipelines.messaging.consume.push.work import (
 )
 from commitlake.pipelines.messaging.consume.skipping.clearance import Clearance
 
-# A chunk has at least this many calls per thread, and only those that their key's rate allows within this time.
-_CALLS_PER_THREAD, _RATE_SECONDS = 8, 0.9
+# A chunk has at least this many calls per thread.
+_CALLS_PER_THREAD = 8
 # One key may fill this part of a buffer's bytes.
 _KEY_PART = 0.2
-
-
-def keyed(queue: BufferedQueue) -> KeyedBuffer:
-    assert isinstance(queue.buffer, KeyedBuffer)
-    return queue.buffer
 
 
 class KeyedPool(MessagePool):
@@ -104,7 +94,7 @@ class KeyedPool(MessagePool):
                 for queue in self._queues.values():
                     keyed(queue).drop_keys(held)
                 for chunk in self._chunks:
-                    if chunk.is_open and np.isin(_column([chunk], KEY), list(held)).any():
+                    if chunk.is_open and np.isin(column_of([chunk], KEY), list(held)).any():
                         chunk.stop()
 
     def wants_pull(self, ends: Mapping[BufferedQueue, int]) -> bool:
@@ -170,57 +160,28 @@ class KeyedPool(MessagePool):
                 or (running >= options.threads and not state.is_advancing)
             ):
                 return None
-            buffers = [keyed(each) for each in queues]
-            keys, offsets, physical_offsets = (
-                np.concatenate([each.column(name) for each in buffers])
-                for name in (KEY, "queue_offset", "physical_offset")
+            waiting = WaitingMessages(
+                queues, urgency_levels([each.queue for each in queues], self._urgency()), options
             )
-            indexes = np.repeat(np.arange(len(queues)), [each.waiting_messages for each in buffers])
-            is_eligible = self._eligible(buffers, keys, len(states))
-            levels = urgency_levels([each.queue for each in queues], self._urgency())
+            # The processes' parts and a key's queues must not rotate in step.
+            turn = self._flow.rotate()
+            waiting.leave_to(self._chunks, turn, len(states))
             most = MAX_RECORDED_MESSAGES if self._is_recorded else MAX_CHUNK_MESSAGES
             least = _CALLS_PER_THREAD * options.threads * options.batch_size
             count = max(int(min(self._pace(1) * CHUNK_SECONDS, most)), least)
-            is_isolated = np.concatenate(
-                [each.suspects.cover(offsets[indexes == n]) for n, each in enumerate(queues)]
-            )
-            is_suspect = np.concatenate(
-                [np.arange(each.waiting_messages) < each.suspect_count for each in buffers]
-            )
-            # Suspects come first and without others, once the process has no other call.
-            for kind, limit in ((is_isolated, 1), (is_suspect, most), (None, count)):
-                rows = np.flatnonzero(is_eligible if kind is None else is_eligible & kind)
-                waiting = Candidates(keys[rows], indexes[rows], physical_offsets[rows], levels)
-                order, more = choose_turns(
-                    waiting,
-                    self._flow.key_pace,
-                    options.batch_size,
-                    limit,
-                    _RATE_SECONDS,
-                    self._flow.rotate(),
-                )
-                if len(order):
-                    break
-                is_eligible &= True if kind is None else ~kind
-            if kind is is_isolated:
+            if (portion := waiting.choose(self._flow.key_pace, count, turn // len(states))) is None:
+                return None
+            if portion.is_alone:
                 GATE.reserve()
-            if not len(order) or (kind is not None and state.chunks):
-                return None
-            chosen = rows[order]
-            turns = {
-                queues[each]: np.flatnonzero(indexes[chosen] == each) for each in np.unique(indexes[chosen])
-            }
-            stop_at = min(self.last_start, *(each.held_until() for each in turns))
+            stop_at = min(self.last_start, *(each.held_until() for each in portion.messages))
+            is_early = running >= options.threads
             chunk = Chunk(
-                options, list(turns), kind is not None, stop_at, is_early=running >= options.threads
+                options, list(portion.messages), portion.are_suspects, stop_at, is_early, turns=portion.turns
             )
-            chunk.turns = TurnSource(
-                [levels[queues.index(each)] for each in turns], self._flow.key_pace, more
-            )
-            if not GATE.enter(chunk, kind is is_isolated):
+            if (portion.are_suspects and state.chunks) or not GATE.enter(chunk, portion.is_alone):
                 return None
-            for queue, own in turns.items():
-                self._fill(chunk, queue, offsets[chosen[own]], own, is_alone=kind is is_isolated)
+            for queue, (offsets, turns) in portion.messages.items():
+                self._fill(chunk, queue, offsets, turns, portion.is_alone)
             self._chunks.add(chunk)
             self.notify()
             return chunk
@@ -254,23 +215,6 @@ class KeyedPool(MessagePool):
                 if each.buffer.waiting_messages and not each.buffer.is_draining and now < each.held_until():
                     yield each
 
-    def _eligible(self, buffers: Sequence[KeyedBuffer], keys: np.ndarray, processes: int) -> np.ndarray:
-        """Return which waiting messages need not wait for a chunk that a process has."""
-        options, is_eligible = self._settings.options, np.ones(len(keys), bool)
-        if options.is_serial or options.max_rate_per_key is not None:
-            # One process at a time keeps a key's order or rate, so each takes only its part of the keys.
-            taken = _column([each for each in self._chunks if each.is_open or options.is_serial], KEY)
-            is_eligible = ~pc.is_in(keys, pa.array(taken)).to_numpy(zero_copy_only=False)
-            if processes > 1 and not len(taken):
-                self._part = (self._part + 1) % processes
-                is_own = keys % processes == self._part
-                is_eligible = is_own if is_own.any() else is_eligible
-        if options.newest_only:
-            running = _column(self._chunks, "key_hash")
-            hashes = np.concatenate([each.column("key_hash") for each in buffers])
-            is_eligible &= ~np.isin(hashes, running)
-        return is_eligible
-
     def _fill(
         self, chunk: Chunk, queue: BufferedQueue, offsets: np.ndarray, turns: np.ndarray, is_alone: bool
     ) -> None:
@@ -292,8 +236,3 @@ class KeyedPool(MessagePool):
 
     def _backlogs(self) -> Iterator[KeyedBacklog]:
         return (keyed(each).backlog for each in self._queues.values())
-
-
-def _column(chunks: Collection[Chunk], name: str) -> np.ndarray:
-    parts = chain.from_iterable(chain.from_iterable(each.identities for each in chunks))
-    return np.concatenate([NO_KEYS, *(rows[name].drop_null().to_numpy() for rows in parts)])

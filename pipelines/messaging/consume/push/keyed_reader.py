@@ -25,8 +25,8 @@ from commitlake.pipelines.messaging.consume.push.buffered_reader import (
     BufferedReader,
     outcome_of,
 )
-from commitlake.pipelines.messaging.consume.push.keyed_buffer import KeyedBuffer
-from commitlake.pipelines.messaging.consume.push.keyed_pool import KeyedPool, keyed
+from commitlake.pipelines.messaging.consume.push.keyed_buffer import KeyedBuffer, keyed
+from commitlake.pipelines.messaging.consume.push.keyed_pool import KeyedPool
 from commitlake.pipelines.messaging.consume.push.work import BufferedQueue, Settlement
 from commitlake.pipelines.messaging.consume.queues import Queue
 from commitlake.pipelines.messaging.consume.retries.send_back_failures import (

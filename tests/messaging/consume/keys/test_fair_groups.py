@@ -253,18 +253,22 @@ def test_single_run_ends_although_its_holds_are_over(group, delivery):
 def test_successes_are_committed_while_failures_keep_coming(group, monkeypatch):
     monkeypatch.setattr(pacing, "COMMIT_SECONDS", 0)
     monkeypatch.setattr(keyed_reader.KeyedReader, "_may_hold", lambda *_: False)
-    monkeypatch.setattr(keyed_reader.KeyedReader, "has_sent", False)
-    may_end, send_back = threading.Event(), keyed_reader.send_back_failures
+    may_end, send_back = threading.Semaphore(0), keyed_reader.send_back_failures
     monkeypatch.setattr(
-        keyed_reader, "send_back_failures", lambda *given: may_end.wait(120) and send_back(*given)
+        keyed_reader, "send_back_failures", lambda *given: may_end.acquire(timeout=120) and send_back(*given)
     )
-    group.put(["f0", "a0"])
+    group.put(["f0"])
     group.set(fail="f")
     instance = group.begin()
     try:
-        until(lambda: left(group) == {"T": (0, 2, 1)}, instance)
+        until(lambda: instance.consumer.tally.statistics.failures == 1, instance)
+        instance.poll(0.1)
+        group.put(["a0", "f1"])
+        until(lambda: instance.consumer.tally.statistics.failures == 2, instance)
+        may_end.release()  # the next send-back begins as this one ends
+        until(lambda: left(group) == {"T": (2, 3, 1)}, instance)
     finally:
-        may_end.set()
+        may_end.release(2)
 
 
 def test_topics_take_turns_in_tasks(group):
