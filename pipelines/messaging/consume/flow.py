@@ -4,7 +4,8 @@ import math
 import time
 import uuid
 from collections.abc import Collection, Mapping, Sequence
-from itertools import count
+from functools import partial
+from random import Random
 
 from commitlake.pipelines.engine.plugins.rate_limit import RateLimit, gap_seconds
 from commitlake.pipelines.messaging.consume.keys.turns import KeyPace
@@ -73,8 +74,8 @@ class Flow:
         self.key_pace = KeyPace()
         self.last_poll_ms: int | None = None
         self.has_seen_key = False
-        # Returns another number each time, so that a key's queues take turns.
-        self.rotate = count().__next__
+        # Chooses which of a key's queues goes first. A counter could run in step with the key's turns.
+        self.rotate = partial(Random(0).getrandbits, 32)
         self._key_holds: Mapping[int, int] = {}
         self._held_ms: Mapping[Queue, int] = {}
         self._latest_ms = 0

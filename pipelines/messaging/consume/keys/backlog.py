@@ -259,6 +259,7 @@ class KeyedBacklog:
         """Hold the keys of some pending messages, each until its time."""
         for key, each in zip(self.entries_at(offsets)["key"].tolist(), until_ms, strict=True):
             self.holds[key] = max(each, self.holds.get(key, each))
+        self._unchecked = np.setdiff1d(self._unchecked, offsets)  # `positions` needs their keys
         self.mark(offsets, is_fetched=False)
         if len(offsets):
             self.has_changed = self.has_new_hold = True

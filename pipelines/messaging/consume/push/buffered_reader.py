@@ -130,7 +130,7 @@ class BufferedReader(ClientReader):
 
     @property
     def has_sent(self) -> bool:
-        """Whether a send-back has ended in another thread, and awaits the next settlement."""
+        """Whether a send-back has succeeded in another thread, and awaits the next settlement."""
         return False
 
     def wants_more(self) -> bool:

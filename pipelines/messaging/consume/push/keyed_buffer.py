@@ -7,7 +7,7 @@ import numpy as np
 import pyarrow as pa
 
 from commitlake.pipelines.messaging.consume.keys.backlog import KeyedBacklog
-from commitlake.pipelines.messaging.consume.keys.turns import KEY, NO_KEYS
+from commitlake.pipelines.messaging.consume.keys.turns import KEY, NO_KEYS, ByKey
 from commitlake.pipelines.messaging.consume.push.buffer import Progress, QueueBuffer, joined_rows
 from commitlake.pipelines.messaging.consume.push.work import BufferedQueue
 
@@ -76,6 +76,12 @@ class KeyedBuffer(QueueBuffer):
         """Drop the waiting messages of some keys, so that they are fetched again."""
         array = np.fromiter(keys, np.int64)
         self._drop(lambda rows: np.isin(rows[KEY].to_numpy(), array))
+
+    def drop_overtaking(self) -> None:
+        """Drop the waiting messages whose key has an earlier one that must be fetched again."""
+        if len(older := self.backlog.unfetched(end := self.backlog.front, ())):
+            gaps = ByKey.reducing(np.maximum, older["key"], end - older["offset"])
+            self._drop(lambda rows: gaps.of(rows[KEY].to_numpy()) > end - rows["queue_offset"].to_numpy())
 
     def finish(
         self,

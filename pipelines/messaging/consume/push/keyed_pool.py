@@ -51,7 +51,6 @@ class KeyedPool(MessagePool):
     ) -> None:
         super().__init__(settings, stopped_at)
         self._now_ms = now_ms
-        self._part = 0
 
     @property
     def awaits_send_back(self) -> bool:
@@ -88,7 +87,7 @@ class KeyedPool(MessagePool):
             self.obey_holds()
 
     def obey_holds(self) -> None:
-        """Recall and drop the messages of the held keys."""
+        """Recall and drop the messages of the held keys, and with one thread those that would overtake them."""
         with self._lock:
             if held := self.held_keys():
                 for queue in self._queues.values():
@@ -96,6 +95,9 @@ class KeyedPool(MessagePool):
                 for chunk in self._chunks:
                     if chunk.is_open and np.isin(column_of([chunk], KEY), list(held)).any():
                         chunk.stop()
+            # A hold may have ended during a fetch, or before its message was fetched again.
+            for queue in self._queues.values() if self._settings.options.is_serial else ():
+                keyed(queue).drop_overtaking()
 
     def wants_pull(self, ends: Mapping[BufferedQueue, int]) -> bool:
         with self._lock:
@@ -163,7 +165,6 @@ class KeyedPool(MessagePool):
             waiting = WaitingMessages(
                 queues, urgency_levels([each.queue for each in queues], self._urgency()), options
             )
-            # The processes' parts and a key's queues must not rotate in step.
             turn = self._flow.rotate()
             waiting.leave_to(self._chunks, turn, len(states))
             most = MAX_RECORDED_MESSAGES if self._is_recorded else MAX_CHUNK_MESSAGES

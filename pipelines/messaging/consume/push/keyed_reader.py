@@ -145,7 +145,8 @@ class KeyedReader(BufferedReader):
 
     @property
     def has_sent(self) -> bool:
-        return self._sending is not None and self._sending.counts.done()
+        sending = self._sending
+        return sending is not None and sending.counts.done() and sending.counts.exception() is None
 
     def close(self) -> None:
         if (sending := self._sending) is not None:
@@ -218,7 +219,10 @@ class KeyedReader(BufferedReader):
                 rows = rows.filter(np.isin(entries["offset"], asked)) if len(asked) else None
             fetched[queues[span.queue]] = rows, asked, epochs[span.queue]
         self._count_taken(pool.add_fetched(fetched, self._clearance))
-        return is_plain and not any(len(each.lagging_keys) for each in backlogs.values())
+        # Surveys pass a selective filter's other messages, and large bodies, much faster.
+        messages = sum(each.rows.num_rows for each in found.values() if each.rows is not None)
+        is_dense = 2 * messages >= sum(within[queue] - at for queue, at in starts.items())
+        return is_plain and is_dense and not any(len(each.lagging_keys) for each in backlogs.values())
 
     def _begin_sending(self, next_in_seconds: float) -> None:
         run, pool, unsettled = self._run, self._pool, self._pool.unsettled()
@@ -248,7 +252,10 @@ class KeyedReader(BufferedReader):
 
         if failed:
             counts = thread.enter_context(spark_thread_pool(run.context.spark)).submit(send)
-            counts.add_done_callback(lambda _: pool.note_send_back_ended())
+            # After a failure, an early poll would only repeat it.
+            counts.add_done_callback(
+                lambda done: done.cancelled() or done.exception() or pool.note_send_back_ended()
+            )
         else:
             counts = Future()
             counts.set_result({})

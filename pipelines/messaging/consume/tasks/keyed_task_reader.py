@@ -4,13 +4,14 @@ import time
 from collections.abc import MutableMapping
 
 import numpy as np
+import pyarrow as pa
 import pyarrow.compute as pc
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.plugins.call_runner import STOP_CHECK_SECONDS
 from commitlake.pipelines.engine.spark_internals.catalyst import number_at, search
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.messaging.consume.batch_outcome import BatchOutcome
+from commitlake.pipelines.messaging.consume.batch_outcome import BatchOutcome, first_positions
 from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.fetching.batches import FetchBatch
 from commitlake.pipelines.messaging.consume.key_reader import MAX_PENDING, ChosenEntries, KeyReader
@@ -138,10 +139,8 @@ class KeyedTaskReader(TaskReader):
             self._keys.note_passed(each.queue, len(finished), min(matched, len(finished)), NO_KEYS)
             # The failures may have stayed on the executors, so the successes are not known.
             if index in unsent:
-                finished = finished[
-                    finished
-                    < np.min(outcome.before_send_backs().pending.filter(is_own)["queue_offset"].to_numpy())
-                ]
+                failed = pa.concat_tables([first_positions(outcome.failed), outcome.staged.firsts])
+                finished = finished[finished < failed.filter(is_own)["queue_offset"].to_numpy().min()]
                 self._ends[each.queue] = 0
             backlog.finish(finished)
         run.tally.log.kept(held, holds_key=True)

@@ -4,10 +4,13 @@ import random
 from collections import Counter
 
 import numpy as np
+import pyarrow as pa
 import pytest
 
 from commitlake.pipelines.messaging.consume.keys import backlog as module
 from commitlake.pipelines.messaging.consume.keys.backlog import ENTRY, Capacity, KeyedBacklog
+from commitlake.pipelines.messaging.consume.keys.turns import KEY
+from commitlake.pipelines.messaging.consume.push.keyed_buffer import KeyedBuffer
 from commitlake.pipelines.storage.encodings.key_positions import KeyPositions, KeyRule
 
 # Each message is a pair, and each rule's key is one of its numbers.
@@ -192,3 +195,14 @@ def test_message_that_returns_after_a_filter_change_is_surveyed_again():
     queue.backlog.adopt(FIRST._replace(expression="paid"))
     queue.backlog.mark(np.array([0]), is_fetched=False)
     assert (len(queue.pending()), queue.backlog.request(2, (), CAPACITY).listed.tolist()) == (0, [0, 1])
+
+
+def test_messages_do_not_overtake_one_of_their_key_that_is_fetched_again():
+    queue = Queue([(1, 0), (2, 0), (1, 0), (2, 0)])
+    queue.fill()
+    buffer, offsets = KeyedBuffer(queue.backlog, lambda: 0), np.array([1, 2, 3])
+    buffer.add_fetched(
+        pa.record_batch({"queue_offset": offsets, KEY: [2, 1, 2], "size_bytes": [1] * 3}), offsets
+    )
+    buffer.drop_overtaking()
+    assert queue.pending()["offset"].tolist() == [0, 2]

@@ -5,7 +5,8 @@ import time
 
 import pytest
 
-from commitlake import BadInput
+from commitlake import BadInput, StoreError
+from commitlake.pipelines.messaging.consume import client_reader
 from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.push import keyed_reader
 from commitlake.pipelines.reading.query.key_positions import read_key_positions
@@ -251,14 +252,16 @@ def test_single_run_ends_although_its_holds_are_over(group, delivery):
 
 
 def test_successes_are_committed_while_failures_keep_coming(group, monkeypatch):
-    monkeypatch.setattr(pacing, "COMMIT_SECONDS", 0)
+    group.put(["f9"])
+    group.set(fail="f")
+    group.run("processes")  # the first retry adds a queue, for which a poll waits until all is settled
+    monkeypatch.setattr(pacing, "COMMIT_SECONDS", 0.001)
     monkeypatch.setattr(keyed_reader.KeyedReader, "_may_hold", lambda *_: False)
     may_end, send_back = threading.Semaphore(0), keyed_reader.send_back_failures
     monkeypatch.setattr(
         keyed_reader, "send_back_failures", lambda *given: may_end.acquire(timeout=120) and send_back(*given)
     )
     group.put(["f0"])
-    group.set(fail="f")
     instance = group.begin()
     try:
         until(lambda: instance.consumer.tally.statistics.failures == 1, instance)
@@ -266,7 +269,7 @@ def test_successes_are_committed_while_failures_keep_coming(group, monkeypatch):
         group.put(["a0", "f1"])
         until(lambda: instance.consumer.tally.statistics.failures == 2, instance)
         may_end.release()  # the next send-back begins as this one ends
-        until(lambda: left(group) == {"T": (2, 3, 1)}, instance)
+        until(lambda: left(group) == {"T": (3, 4, 1)}, instance)
     finally:
         may_end.release(2)
 
@@ -279,3 +282,28 @@ def test_topics_take_turns_in_tasks(group):
         group.store.subscribe(group="g", topic=topic)
     group.store.consume(group="g", listener=f"{group.module}:listen", fair_by="tenant", max_messages=8)
     assert sorted(group.calls()) == [*bodies("a", 4), *bodies("b", 4)]
+
+
+@in_both
+def test_failed_send_back_loses_nothing(group, delivery, monkeypatch):
+    def refuse(*_):
+        raise StoreError("The disk is full.", code="RENAME_FAILED")
+
+    group.put(["a0", "f0", "b0"])
+    group.set(fail="f")
+    with monkeypatch.context() as patch:
+        for module in (keyed_reader, client_reader):
+            patch.setattr(module, "send_back_failures", refuse)
+        with pytest.raises(StoreError, match="is full"):
+            group.run(delivery)
+    group.set(), group.calls(), group.stop_all()
+    group.run(delivery)
+    assert {"f0"} <= set(group.calls()) <= {"f0", "b0"}
+
+
+def test_selective_filter_needs_few_pulls(group, monkeypatch):
+    pulls, pull = [], keyed_reader.KeyedReader.pull
+    monkeypatch.setattr(keyed_reader.KeyedReader, "pull", lambda self: pulls.append(1) or pull(self))
+    group.put([*bodies("a", 12_000), "b0"], tags=lambda body: body[0])
+    result = group.run("processes", filter="b")
+    assert (group.calls(), result.filtered, len(pulls)) == (["b0"], 12_000, 1)
