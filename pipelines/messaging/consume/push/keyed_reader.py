@@ -252,14 +252,16 @@ class KeyedReader(BufferedReader):
 
         if failed:
             counts = thread.enter_context(spark_thread_pool(run.context.spark)).submit(send)
-            # After a failure, an early poll would only repeat it.
-            counts.add_done_callback(
-                lambda done: done.cancelled() or done.exception() or pool.note_send_back_ended()
-            )
+            counts.add_done_callback(self._wake_if_sent)
         else:
             counts = Future()
             counts.set_result({})
         self._sending = _Sending(settlements, outcome, counts, thread)
+
+    def _wake_if_sent(self, counts: Future[dict[str, int]]) -> None:
+        """After a failure, an early poll would only repeat it."""
+        if not counts.cancelled() and counts.exception() is None:
+            self._pool.note_send_back_ended()
 
     def _end_sending(self, waits: bool) -> StoreError | None:
         """Apply the result of a send-back that has ended. Return its error, after which the failures await the next one."""
