@@ -122,6 +122,7 @@ def _show_keys(title: str, keys: Sequence[Mapping[str, Any]]) -> None:
     ]
     if lines:
         names = ("property", title, "behind", "held until, UTC")
+        terminal().print()
         terminal().print(
             fit_table(names, (True, True, False, False), (False, False, True, False), lines, sys.maxsize)
         )

@@ -63,7 +63,7 @@ class Flow:
         seconds_per_message: The listener's time in the last such batch.
         key_pace: The rate of each key, and its last calls. The holder of the pool's lock may add calls.
         last_poll_ms: During a run's last poll, when that began.
-        has_seen_key: Whether a message has had the property of `fair_by`.
+        without_key: The number of messages so far, until one has the property of `fair_by`.
     """
 
     def __init__(self) -> None:
@@ -73,7 +73,7 @@ class Flow:
         self.seconds_per_message = 0.0
         self.key_pace = KeyPace()
         self.last_poll_ms: int | None = None
-        self.has_seen_key = False
+        self.without_key: int | None = 0
         # Chooses which of a key's queues goes first. A counter could run in step with the key's turns.
         self.rotate = partial(Random(0).getrandbits, 32)
         self._key_holds: Mapping[int, int] = {}

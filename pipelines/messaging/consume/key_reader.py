@@ -28,6 +28,8 @@ from commitlake.pipelines.storage.encodings.key_positions import KeyPositions, K
 MAX_PENDING = 200_000
 # A survey that has found too much is repeated with this part of its length.
 _SHORTENED = 1 / 8
+# After this many messages that all lack the property, its name is probably wrong.
+_SUSPICIOUS_MESSAGES = 5
 
 
 @dataclass(frozen=True)
@@ -130,13 +132,15 @@ class KeyReader:
     def note_passed(self, queue: Queue, entries: int, messages: int, keys: np.ndarray) -> None:
         """Account for the entries that a front has passed, of which some were messages."""
         run = self.run
-        if self.offsets.client.selection.origin_in(queue[0]) is None:
-            run.tally.counts.filtered += entries - messages
-        if len(keys) and not run.flow.has_seen_key:
-            run.flow.has_seen_key = bool((keys != self._keys_of(pa.array([""]))[0]).any())
-            if not run.flow.has_seen_key:
+        if self.offsets.client.selection.origin_in(queue[0]) is not None:
+            return
+        run.tally.counts.filtered += entries - messages
+        if len(keys) and run.flow.without_key is not None:
+            has_key = (keys != self._keys_of(pa.array([""]))[0]).any()
+            run.flow.without_key = None if has_key else run.flow.without_key + len(keys)
+            if (run.flow.without_key or 0) >= _SUSPICIOUS_MESSAGES:
                 run.context.warn_once(
-                    f"No message that group {run.group.group} has read so far has the property {self.fair_by}, so they "
+                    f"No message that this run of group {run.group.group} has read has the property {self.fair_by}, so they "
                     "all share one key. Check the spelling of fair_by; it names a property, not a field of the body."
                 )
 

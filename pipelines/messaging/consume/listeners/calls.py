@@ -109,13 +109,18 @@ def listener_call(
         return system_time_ms() if fixed_now_ms is None else fixed_now_ms
 
     def outcome_of_exception(
-        failure: BaseException, context: ConsumeContext, number: int, messages: int
+        failure: BaseException, context: ConsumeContext, number: int, messages: list[StoredMessage]
     ) -> ListenerOutcome:
         if (hold := requested_hold(failure)) is not None:
             runner.stop_after(number)
-            is_partial = _context_error(context) is None and 0 <= context.ack_index < messages - 1
+            is_partial = _context_error(context) is None and 0 <= context.ack_index < len(messages) - 1
             ack_index = context.ack_index if is_partial else -1
-            return ListenerOutcome(ack_index, 0, RETRY_LATER, hold.error, hold_ms=hold.delay_ms)
+            error = hold.error
+            if (
+                name := options.fair_by
+            ) is not None:  # for the log, because the store has only the key's hash
+                error = f"{name}={messages[0].properties.get(name)!r:.100}\n{error}"
+            return ListenerOutcome(ack_index, 0, RETRY_LATER, error, hold_ms=hold.delay_ms)
         level = 0 if takes_context and _context_error(context) else context.delay_level_when_next_consume
         error = describe_exception(failure)[:ERROR_CHARS]
         return _failure(level, "EXCEPTION", error, tracebacks.first(failure), system_time_ms())
@@ -141,7 +146,7 @@ def listener_call(
             outcome = ListenerOutcome.of(CallFailure.timeout(runner.limit_seconds))
             outcome = replace(outcome, traceback=tracebacks.first(timeout.__context__))
         except BaseException as failure:  # even SystemExit fails only its call
-            outcome = outcome_of_exception(failure, context, number, len(messages))
+            outcome = outcome_of_exception(failure, context, number, messages)
         else:
             is_plain_success = status is success and not takes_context
             outcome = ALL_SUCCEEDED if is_plain_success else _interpret(status, context, len(messages))

@@ -52,14 +52,20 @@ class FailureLog:
             self._unnamed += max(count, 0)
 
     def kept(self, failed: pa.Table, holds_key: bool = False) -> None:
-        """Log failed messages that block their queues, or that a broadcasting client skips."""
+        """Log failed messages that block their queues, or that a broadcasting client skips.
+
+        Args:
+            holds_key: They hold only their keys, which the first line of each error names.
+        """
         for row, traceback in self._chosen(failed) if failed.num_rows else ():
             if row["return_type"] == RETRY_LATER:
                 subject = self._subject(row["unique_key"], row["source_offset"], row["failed_ms"])
+                held, error = (
+                    f"the key {row['error']}".split("\n", 1) if holds_key else ("the group", row["error"])
+                )
                 self._context.warn(
-                    f"{subject} holds {'its key' if holds_key else 'the group'} for {row['suspend_ms'] / 1000:g} s, because "
-                    f"its listener has raised {row['error'][:LISTED_ERROR_CHARS]}. "
-                    "It keeps its place and its attempts."
+                    f"{subject} holds {held} for {row['suspend_ms'] / 1000:g} s, because its listener has raised "
+                    f"{error[:LISTED_ERROR_CHARS]}. It keeps its place and its attempts."
                 )
                 continue
             fate = "Broadcasting has no retries"

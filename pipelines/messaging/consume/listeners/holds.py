@@ -13,7 +13,7 @@ class RequestedHold:
     """A listener's RetryLater.
 
     Attributes:
-        error: Names the RetryLater, and any errors that were raised in one group with it.
+        error: Names the RetryLater, its cause, and any errors that were raised in one group with it.
     """
 
     delay_ms: int
@@ -35,6 +35,8 @@ def requested_hold(failure: BaseException) -> RequestedHold | None:
     longest = max(holds, key=lambda each: each.delay_ms)
     others = dict.fromkeys(describe_exception(each) for each in members if not isinstance(each, RetryLater))
     error = text_of(repr(longest))
+    if longest.__cause__ is not None:
+        error += f" from {describe_exception(longest.__cause__)}"
     if others:
         error += f" together with {'; '.join(others)}"
     return RequestedHold(longest.delay_ms, error[:ERROR_CHARS])

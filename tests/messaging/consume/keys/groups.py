@@ -24,7 +24,7 @@ def listen(message):
     while applies("slow", body):
         time.sleep(0.01)
     if applies("busy", body):
-        raise RetryLater("2m")
+        raise RetryLater("2m") from OSError("down")
     if applies("brief", body):
         raise RetryLater("1ms")
     if applies("crash", body):

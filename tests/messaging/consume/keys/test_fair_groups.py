@@ -196,11 +196,19 @@ def test_reset_ends_a_hold_in_a_running_instance(group):
     assert sorted(group.calls()) == ["a0", "d0"]
 
 
-def test_property_that_no_message_has_is_reported(group):
+def test_warnings_name_a_held_key_and_a_property_that_several_messages_lack(group):
     group.put(["a0"])
     instance = group.begin(fair_by="tennant")
-    assert instance.poll().consumed == 1
-    assert [each for each in instance.warnings if "has the property tennant" in each]
+    assert (instance.poll().consumed, instance.warnings) == (1, [])
+    group.put(bodies("a", 4, first=1))
+    group.set(busy="a4")
+    instance.poll()
+    lacking, held = instance.warnings
+    assert "has the property tennant" in lacking
+    assert (
+        "holds the key tennant=None for 120 s, because its listener has raised RetryLater('2m') from OSError: down."
+        in held
+    )
 
 
 @in_both
