@@ -6,6 +6,7 @@ behind in a range, from which later surveys take its next share.
 
 import math
 import time
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -110,6 +111,8 @@ class KeyedBacklog:
         self._unchecked = NO_KEYS
         # The length of the next survey, and the entries that the last one has passed per new key.
         self._ahead, self._per_key = _FIRST_ENTRIES, 1.0
+        # By key, the messages that the last survey was to find, and the factor by which the next must look further.
+        self._wanted: dict[int, float] = {}
         self._reach: dict[int, int] = {}
         # The key at the front, if that waits because too many lag.
         self._awaited: int | None = None
@@ -169,7 +172,8 @@ class KeyedBacklog:
         """Plan a survey below the offset `end`. A `scale` below 1 shortens it."""
         self._learn(capacity)
         windows = []
-        for key, wanted in self._low(self._ready(end, held), 0.75).items():
+        self._wanted = self._low(self._ready(end, held), 0.75)
+        for key, wanted in self._wanted.items():
             own = self._ranges[key][0]
             spacing = (own.end_offset - own.next_offset) / max(own.waiting, 1)
             length = math.ceil((_MARGIN * wanted + _FEWEST_CALLS) * spacing * self._reach.get(key, 1) * scale)
@@ -307,7 +311,7 @@ class KeyedBacklog:
         stops = ByKey.reducing(np.minimum, sources[~fits], entries["offset"][~fits] + 1)
         keys = np.array([each.key_hash for each in request.windows], np.int64)
         self._add(entries[fits & ~is_skipped])
-        low = self._low(keys.tolist(), 0.5)
+        found = Counter(sources[~is_skipped].tolist())
         for window, count, stop in zip(
             request.windows, passed.of(keys).tolist(), stops.of(keys).tolist(), strict=True
         ):
@@ -320,7 +324,7 @@ class KeyedBacklog:
                 # The survey has left out a counted key's new messages, so its range must go on.
                 if not (len(own) == 1 and key in request.counted):
                     del own[0]
-            elif not stop and key in low:
+            elif not stop and 2 * found[key] < self._wanted[key]:
                 self._reach[key] = min(reach * _GROWTH, 2**40)
             if not own:
                 del self._ranges[key]

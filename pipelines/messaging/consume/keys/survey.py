@@ -25,7 +25,7 @@ from commitlake.pipelines.storage.encodings.key_positions import KeyRule
 from commitlake.pipelines.storage.log.first_due import AGE_START_MS_SQL
 
 # The most messages that a survey returns. The driver holds about 60 bytes for each.
-MAX_SURVEYED = 500_000
+MAX_SURVEYED = 700_000
 _ENTRY_COLUMNS = ("queue_offset", *(ENTRY.names or ())[1:])
 
 

@@ -14,7 +14,7 @@ from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.batch_outcome import BatchOutcome, first_positions
 from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.consume.fetching.batches import FetchBatch
-from commitlake.pipelines.messaging.consume.key_reader import MAX_PENDING, ChosenEntries, KeyReader
+from commitlake.pipelines.messaging.consume.key_reader import ChosenEntries, KeyReader
 from commitlake.pipelines.messaging.consume.keys.backlog import Capacity, KeyedBacklog
 from commitlake.pipelines.messaging.consume.keys.turns import KEY, NO_KEYS, TURN, TurnSource
 from commitlake.pipelines.messaging.consume.listeners.batch_job import BatchJob, KeyedRows
@@ -26,6 +26,8 @@ from commitlake.pipelines.messaging.consume.run import ConsumerRun
 from commitlake.pipelines.messaging.consume.tasks.task_reader import TaskReader
 from commitlake.pipelines.reading.filter.class_filters import ClassFilter
 
+# A batch has a higher fixed cost than a pull, and the driver holds no bodies for it. See `MAX_PENDING`.
+_MAX_PENDING = 500_000
 # By lock name, a backlog with the state that it depends on.
 type KeptBacklogs = MutableMapping[Queue, tuple[object, KeyedBacklog]]
 
@@ -71,7 +73,7 @@ class KeyedTaskReader(TaskReader):
             backlogs = {queue: self._backlogs[queue] for queue in self._starts}
             run.flow.read_key_holds(run.context.store.snapshot(), run.group.group)
             held = run.flow.held_keys(run.context.now_ms, *(each.holds for each in backlogs.values()))
-            count, most = self._pace.entries(run.batch_seconds(), least), MAX_PENDING // len(backlogs) + 1
+            count, most = self._pace.entries(run.batch_seconds(), least), _MAX_PENDING // len(backlogs) + 1
             capacity = Capacity(
                 min(max(count, pacing.FIRST_ENTRIES // len(backlogs)), most), most, options.batch_size
             )
