@@ -109,8 +109,8 @@ class KeyedBacklog:
         self._added_at = -math.inf
         # The messages that were fetched under an earlier filter.
         self._unchecked = NO_KEYS
-        # The length of the next survey, and the entries that the last one has passed per new key.
-        self._ahead, self._per_key = _FIRST_ENTRIES, 1.0
+        # A limit on the length of the next survey, and the entries that the last one has passed per new key.
+        self._ahead, self._per_key = math.inf, 1.0
         # By key, the messages that the last survey was to find, and the factor by which the next must look further.
         self._wanted: dict[int, float] = {}
         self._reach: dict[int, int] = {}
@@ -340,7 +340,7 @@ class KeyedBacklog:
         self._awaited = int(keys[count]) if count in stragglers[spare : spare + 1] else None
         self.front = int(offsets[count]) if count < len(keys) else request.to
         passed = self.front - request.front
-        self._ahead = max(passed * (2 if count < len(keys) else _GROWTH), _FIRST_ENTRIES)
+        self._ahead = max(passed * _GROWTH, _FIRST_ENTRIES)
         self._per_key = passed / max(int(np.searchsorted(newcomers, count)), 1)
         entries, fits = entries[:count], fits[:count]
         self._add(entries[fits])
