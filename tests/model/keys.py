@@ -66,7 +66,7 @@ class Hold:
 
 @dataclass(frozen=True)
 class Stored:
-    """How far a store says that the group has come.
+    """The group's progress, as a store records it.
 
     Attributes:
         fronts: Of the QUEUES. They decide which filter applies to a message.

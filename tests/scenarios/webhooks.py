@@ -173,7 +173,7 @@ def lag_of(store):
 
 @dataclass(frozen=True)
 class Account:
-    """What has become of the messages once the group is idle.
+    """The messages' final states, once the group is idle.
 
     Attributes:
         states: The number of messages by tenant and state.

@@ -1,4 +1,4 @@
-"""How far a group with `fair_by` has read one queue: up to a front, except for the messages that it has left behind.
+"""The progress of a group with `fair_by` in one queue: a front, and the unfinished messages below it.
 
 The queue's ordinary offset stays at the first unfinished message. Each table is valid whatever the other's version: a
 message is unfinished if it is at or above that offset, and the positions do not show it as finished.

@@ -278,6 +278,12 @@ def extent_in(
     return Extent.of(rows)._replace(spans=joined_spans([(row["first"], row["last"]) for row in rows]))
 
 
+def joined_rows(parts: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
+    """Copy rows into one batch. A column's nullability and width depend on how its pull has read the files."""
+    tables = [pa.Table.from_batches([each]) for each in parts]
+    return pa.concat_batches(pa.concat_tables(tables, promote_options="permissive").to_batches())
+
+
 def with_origin(retries: DataFrame, group: str) -> DataFrame:
     """Add `origin` to commit log rows in a group's retry topics: the topic that each names, or else the retry topic."""
     return retries.alias("log").withColumn("origin", F.expr(retry_origin_sql(text_literal(group))))

@@ -18,7 +18,7 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.runtime.row_functions import RowFunction
-from commitlake.pipelines.messaging.consume.fetching.batches import QueueRange
+from commitlake.pipelines.messaging.consume.fetching.batches import QueueRange, joined_rows
 from commitlake.pipelines.messaging.consume.queues import QUEUE_COLUMNS, Queue
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection, Subscription
 from commitlake.pipelines.messaging.retry.send_back import GROUP_CLAIM_PREFIX, claim_prefix
@@ -308,9 +308,7 @@ def _rows_in(pulls: Sequence[_Pull], within: QueueRange) -> pa.RecordBatch | Non
             break
     if len(parts) < 2:
         return next(iter(parts), None)
-    # A column's nullability depends on how the files were read, and only a query may return Arrow's large types.
-    tables = [pa.Table.from_batches([each]) for each in reversed(parts)]
-    return pa.concat_tables(tables, promote_options="permissive").combine_chunks().to_batches()[0]
+    return joined_rows(parts[::-1])
 
 
 def _values(rows: pa.RecordBatch, column: str) -> np.ndarray:

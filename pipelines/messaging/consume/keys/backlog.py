@@ -294,7 +294,7 @@ class KeyedBacklog:
         return KeyPositions(self.front, in_order(stored), tuple(to_blocks(listed)))
 
     def _list_unchecked(self) -> None:
-        """Have the unchecked messages surveyed again, as soon as no buffer has them."""
+        """List the unchecked messages that no buffer holds, so that the next survey checks them."""
         offsets = self._entries["offset"]
         is_unchecked = np.isin(offsets, self._unchecked)
         is_listed = is_unchecked & (self._states == _UNFETCHED)

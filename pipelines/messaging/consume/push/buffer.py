@@ -191,7 +191,11 @@ class QueueBuffer:
 
     def held_by(self, holder: object) -> int:
         """Return the number of unfinished messages that a holder has."""
-        return len(self._taken[holder][0]) if holder in self._taken else 0
+        return len(self.offsets_of(holder))
+
+    def offsets_of(self, holder: object) -> np.ndarray:
+        """Return a holder's unfinished offsets."""
+        return self._taken[holder][0] if holder in self._taken else _NONE
 
     def waiting_below(self, limit: int) -> int:
         """Return how many messages `take` could return below an offset."""
@@ -222,11 +226,7 @@ class QueueBuffer:
         times: np.ndarray | None = None,
     ) -> None:
         """Record calls that have ended. A message that blocks its queue is pulled again, with all later ones."""
-        self._release(holder, offsets)
-        self.progress.delivered.append(offsets)
-        self.progress.failed += failed
-        if times is not None:
-            self.progress.times.append(times)
+        self._record(holder, offsets, failed, times)
         blocking = [each["queue_offset"] for each in failed if each["is_suspended"]]
         self._finished.append(np.setdiff1d(offsets, blocking) if blocking else offsets)
         self._called_to = int(self._finished[-1].max(initial=self._called_to - 1)) + 1
@@ -286,6 +286,15 @@ class QueueBuffer:
             [self.pulled_to, *(_first_offset(each[0]) for each in (self._waiting, self._suspects) if each)]
         )
 
+    def _record(
+        self, holder: object, offsets: np.ndarray, failed: Sequence[dict[str, Any]], times: np.ndarray | None
+    ) -> None:
+        self._release(holder, offsets)
+        self.progress.delivered.append(offsets)
+        self.progress.failed += failed
+        if times is not None:
+            self.progress.times.append(times)
+
     def _release(self, holder: object, offsets: np.ndarray) -> None:
         taken, size_bytes = self._taken.pop(holder)
         if len(offsets) < len(taken):
@@ -298,12 +307,6 @@ class QueueBuffer:
     def _count(self, rows: pa.RecordBatch, sign: int) -> None:
         self.waiting_messages += sign * rows.num_rows
         self._waiting_bytes += sign * _size_bytes(rows)
-
-
-def joined_rows(parts: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
-    """Copy rows into one batch. A column's nullability and width depend on how its pull has read the files."""
-    tables = [pa.Table.from_batches([each]) for each in parts]
-    return pa.concat_batches(pa.concat_tables(tables, promote_options="permissive").to_batches())
 
 
 def _offsets(rows: pa.RecordBatch) -> np.ndarray:

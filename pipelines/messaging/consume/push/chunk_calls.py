@@ -14,11 +14,11 @@ from commitlake.pipelines.engine.plugins.journal import NOT_CALLED, RUNNING
 from commitlake.pipelines.engine.plugins.supervisor import ChildProcess
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume.client_reader import invalid_result
+from commitlake.pipelines.messaging.consume.fetching.batches import joined_rows
 from commitlake.pipelines.messaging.consume.keys.turns import TURN
 from commitlake.pipelines.messaging.consume.listeners.calls import bind_refusal
 from commitlake.pipelines.messaging.consume.listeners.finished_calls import FinishedCalls
 from commitlake.pipelines.messaging.consume.listeners.plan import CallPlan, MessageSource
-from commitlake.pipelines.messaging.consume.push.buffer import joined_rows
 from commitlake.pipelines.messaging.consume.push.pool import MessagePool
 from commitlake.pipelines.messaging.consume.push.suspects import is_fatal
 from commitlake.pipelines.messaging.consume.push.work import Chunk, ChunkReport

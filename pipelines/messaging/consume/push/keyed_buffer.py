@@ -6,9 +6,10 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from commitlake.pipelines.messaging.consume.fetching.batches import joined_rows
 from commitlake.pipelines.messaging.consume.keys.backlog import KeyedBacklog
 from commitlake.pipelines.messaging.consume.keys.turns import KEY, NO_KEYS, ByKey
-from commitlake.pipelines.messaging.consume.push.buffer import Progress, QueueBuffer, joined_rows
+from commitlake.pipelines.messaging.consume.push.buffer import Progress, QueueBuffer
 from commitlake.pipelines.messaging.consume.push.work import BufferedQueue
 
 # Beyond this many batches, the small ones are merged.
@@ -54,9 +55,6 @@ class KeyedBuffer(QueueBuffer):
         """How many of the first `waiting` messages are suspects."""
         return sum(each.num_rows for each in self._suspects)
 
-    def offsets_of(self, holder: object) -> np.ndarray:
-        return self._taken[holder][0] if holder in self._taken else NO_KEYS
-
     def add_fetched(self, rows: pa.RecordBatch | None, asked: np.ndarray) -> None:
         """Add the result of a fetch. The other messages that it has asked for need no call."""
         found = NO_KEYS if rows is None else rows["queue_offset"].to_numpy()
@@ -90,11 +88,8 @@ class KeyedBuffer(QueueBuffer):
         failed: Sequence[dict[str, Any]],
         times: np.ndarray | None = None,
     ) -> None:
-        self._release(holder, offsets)
-        self.progress.delivered.append(offsets)
-        self.progress.failed += failed
+        self._record(holder, offsets, failed, times)
         if times is not None:
-            self.progress.times.append(times)
             self.traced.append(self.backlog.entries_at(offsets))
         self.backlog.finish(np.setdiff1d(offsets, _offsets_in(failed), assume_unique=True))
         if held := [row for row in failed if row["is_suspended"]]:

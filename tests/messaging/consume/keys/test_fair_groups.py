@@ -280,6 +280,8 @@ def test_successes_are_committed_while_failures_keep_coming(group, monkeypatch):
         until(lambda: left(group) == {"T": (3, 4, 1)}, instance)
     finally:
         may_end.release(2)
+    instance.stop()
+    assert (sorted(group.calls()), left(group)) == (["a0", "f0", "f1", "f9"], {})
 
 
 def test_topics_take_turns_in_tasks(group):
