@@ -7,7 +7,7 @@
 #     $UV --group setup -o requirements/setup.txt
 #     $UV --group audit -o requirements/audit.txt
 #     $UV --group site -o requirements/site.txt
-#     printf 'apache-airflow==3.4.1\napache-airflow-providers-apache-spark==6.4.0\nsetuptools\n' |
+#     printf 'apache-airflow==3.4.1\napache-airflow-providers-apache-spark==6.4.1\nsetuptools\n' |
 #         $UV - -o requirements/airflow.txt
 # After upgrading Spark or Delta, `make setup` stops at the jar checksums. To accept the new jars:
 #     (cd .setup/jars && sha256sum *.jar) > scripts/jars.sha256
