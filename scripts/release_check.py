@@ -1,6 +1,6 @@
 """Run every test and the other checks of a release on the current commit.
 
-A second run resumes. After a fix, it repeats the static checks and the failed step, and runs the tests of the changed code.
+A second run resumes. After a fix, it repeats the static checks, the failed tests and the tests of the changed code.
 A new version number, or a commit that does not descend from the last one checked, starts from the first step.
 """
 
@@ -13,12 +13,13 @@ import time
 import tomllib
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
+from itertools import takewhile
 from pathlib import Path
 
 PROJECT = Path(__file__).resolve().parents[1]
 MAKE = ("make", "--no-print-directory")
-# The number of steps for the slow and nightly tests. By tests/shard_seconds.json, each is at most about 20 minutes.
-SHARDS = 13
+# The number of steps for the slow and nightly tests. By tests/shard_seconds.json, each takes about 20 minutes.
+SHARDS = 15
 CHANGES = "changes since"
 
 
@@ -29,19 +30,19 @@ class Step:
     Attributes:
         runs_tests: The command takes PYTEST_ARGS, through which it leaves out the tests that have passed.
         is_per_commit: A pass on an earlier commit does not count, because the step is cheap.
-        repeats_tests: The step also runs the tests that passed on an earlier commit.
+        since: The step repeats the tests that have not passed on a later commit than this one.
     """
 
     name: str
     command: tuple[str, ...]
     runs_tests: bool = True
     is_per_commit: bool = False
-    repeats_tests: bool = False
+    since: str | None = None
 
 
 @dataclass(frozen=True)
 class Attempt:
-    """One finished run of a step, with the ids of its tests if it passed."""
+    """One finished run of a step, with the ids of the tests that passed in it."""
 
     step: str
     commit: str
@@ -89,9 +90,9 @@ def plan_steps(steps: Sequence[Step], attempts: Sequence[Attempt], commit: str) 
         return commit not in commits if step.is_per_commit else not commits
 
     # A step for changes vouches for the earlier tests on its commit, even if it selected none.
-    tested = (each for each in passed if each.tests or each.step.startswith(CHANGES))
+    tested = (each for each in attempts if each.tests or (each.step.startswith(CHANGES) and each in passed))
     changes = [
-        Step(f"{CHANGES} {since[:10]}", (*MAKE, "test-changed", f"SINCE={since}"), repeats_tests=True)
+        Step(f"{CHANGES} {since[:10]}", (*MAKE, "test-changed", f"SINCE={since}"), since=since)
         for since in dict.fromkeys(each.commit for each in tested if each.commit != commit)
     ]
     attempted = {attempt.step for attempt in attempts}
@@ -99,8 +100,9 @@ def plan_steps(steps: Sequence[Step], attempts: Sequence[Attempt], commit: str) 
     return list(filter(is_pending, [*steps[:begun], *changes, *steps[begun:]]))
 
 
-def tests_to_skip(step: Step, attempts: Sequence[Attempt], commit: str) -> set[str]:
-    counted = (each for each in attempts if each.commit == commit or not step.repeats_tests)
+def tests_to_skip(step: Step, attempts: Sequence[Attempt]) -> set[str]:
+    """Return the tests whose pass counts for a step. Each later commit has its own step for the changes since then."""
+    counted = takewhile(lambda attempt: attempt.commit != step.since, reversed(attempts))
     return {test for attempt in counted for test in attempt.tests}
 
 
@@ -146,11 +148,11 @@ def run_step(project: Path, step: Step, commit: str, skipped: set[str]) -> Attem
     print(f"=== {step.name}", flush=True)
     started = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="commitlake-release-") as directory:
-        skip, ran = Path(directory, "skip.json"), Path(directory, "ran.json")
+        skip, passed = Path(directory, "skip.json"), Path(directory, "passed.json")
         skip.write_text(json.dumps(sorted(skipped)))
         arguments = [f"PYTEST_ARGS=-p tests.resume --resume-in='{directory}'"] if step.runs_tests else []
         exit_status = subprocess.run([*step.command, *arguments], cwd=project).returncode
-        tests = json.loads(ran.read_text()) if step.runs_tests and exit_status == 0 else []
+        tests = json.loads(passed.read_text()) if passed.exists() else []
     if clean_commit(project) != commit:
         sys.exit(f"error: HEAD has moved during the step {step.name!r}, so its result does not count.")
     return Attempt(step.name, commit, exit_status, round(time.monotonic() - started), tests)
@@ -163,7 +165,7 @@ def check(project: Path, steps: Sequence[Step]) -> bool:
     record = project / "build" / "release-check" / f"{version}.json"
     attempts = read_attempts(record, git(project, "rev-list", "HEAD").split())
     for step in plan_steps(steps, attempts, commit):
-        attempts.append(run_step(project, step, commit, tests_to_skip(step, attempts, commit)))
+        attempts.append(run_step(project, step, commit, tests_to_skip(step, attempts)))
         write_attempts(record, attempts)
         if attempts[-1].exit_status:
             break

@@ -1,6 +1,6 @@
 """A pytest plugin through which the release check runs each test once.
 
-With `--resume-in DIRECTORY`, it leaves out the test ids in `skip.json` there, and writes those that ran to `ran.json`.
+With `--resume-in DIRECTORY`, it leaves out the test ids in `skip.json` there, and writes those that passed to `passed.json`.
 """
 
 import json
@@ -10,7 +10,7 @@ import pytest
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--resume-in", type=Path, help="the directory of skip.json and ran.json")
+    parser.addoption("--resume-in", type=Path, help="the directory of skip.json and passed.json")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -21,7 +21,8 @@ def pytest_configure(config: pytest.Config) -> None:
 class ResumedRun:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._ran: set[str] = set()
+        self._ended: set[str] = set()
+        self._failed: set[str] = set()
 
     # Before `--shard`, which then divides only the tests that are left.
     @pytest.hookimpl(tryfirst=True)
@@ -31,11 +32,14 @@ class ResumedRun:
         items[:] = [item for item in items if item.nodeid not in skipped]
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        self._ran.add(report.nodeid)
+        if report.failed:
+            self._failed.add(report.nodeid)
+        if report.when == "teardown":
+            self._ended.add(report.nodeid)
 
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
         if hasattr(session.config, "workerinput"):  # the controller gets every worker's reports
             return
-        (self._directory / "ran.json").write_text(json.dumps(sorted(self._ran)))
+        (self._directory / "passed.json").write_text(json.dumps(sorted(self._ended - self._failed)))
         if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
             session.exitstatus = pytest.ExitCode.OK

@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 
 from scripts.release_check import MAKE, STEPS, Attempt, Step, check, plan_steps, summarize
+from scripts.release_check import tests_to_skip as left_out
 from tests import shards
 from tests.paths import PROJECT
 from tests.repositories import commit, git
@@ -57,6 +58,13 @@ def test_pending_steps(attempts, head, pending):
 def test_changes_are_tested_since_a_commit_whose_step_for_changes_had_no_tests():
     attempts = [*ON_A, failed("second", "B"), Attempt("changes since A", "B", 0, 1)]
     assert "changes since B" in [step.name for step in plan_steps(LOGGING_STEPS, attempts, "C")]
+
+
+def test_changes_repeat_the_tests_that_have_not_passed_on_a_later_commit():
+    attempts = [Attempt("first", "A", 1, 1, ["a", "b"]), Attempt("first", "B", 1, 1, ["b", "c"])]
+    skipped = {step.name: left_out(step, attempts) for step in plan_steps(LOGGING_STEPS, attempts, "C")}
+    assert skipped["first"] == {"a", "b", "c"}
+    assert (skipped["changes since A"], skipped["changes since B"]) == ({"b", "c"}, set())
 
 
 def test_summary_names_the_commit_of_each_attempt():
@@ -122,7 +130,7 @@ def test_it(name):
 """
 
 
-def test_fix_repeats_only_the_failed_step_and_the_changed_tests(project):
+def test_fix_repeats_only_the_failed_and_the_changed_tests(project):
     steps = (
         Step("first", (*MAKE, "test", "NAMES=kept or changed or added")),
         Step("second", (*MAKE, "test", "NAMES=kept or neighbour or broken")),
@@ -131,10 +139,11 @@ def test_fix_repeats_only_the_failed_step_and_the_changed_tests(project):
     names = ["kept", "changed", "neighbour"]
     commit(project, {"Makefile": MAKEFILE, "test_it.py": LOGGING_TESTS.format(names=[*names, "broken"])})
     assert not check(project, steps)
-    assert steps_run(project) == ["kept", "changed", "neighbour", "broken"]
+    assert not check(project, steps)
+    assert steps_run(project) == ["kept", "changed", "neighbour", "broken", "broken"]
     commit(project, {"test_it.py": LOGGING_TESTS.format(names=[*names, "added"])})
     assert check(project, steps)
-    assert steps_run(project)[4:] == ["neighbour", "changed", "added"]
+    assert steps_run(project)[5:] == ["changed", "added"]
 
 
 @pytest.mark.parametrize("left", [[], ["b", "c"]])
@@ -145,7 +154,7 @@ def test_workers_report_the_tests_that_were_left(project, left):
     plugins = ["-p", "xdist", "-n", "2", "-p", "tests.resume", f"--resume-in={project}"]
     environment = {"PYTHONPATH": str(PROJECT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     subprocess.run([sys.executable, "-m", "pytest", *plugins], cwd=project, env=environment, check=True)
-    assert json.loads((project / "ran.json").read_text()) == [ids[name] for name in left]
+    assert json.loads((project / "passed.json").read_text()) == [ids[name] for name in left]
 
 
 @pytest.mark.parametrize("file", ["source.py", "untracked.py"])
