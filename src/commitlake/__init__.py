@@ -80,7 +80,7 @@ if TYPE_CHECKING:
     from commitlake.pipelines.workflows.wait.outcomes import WaitError as WaitError
     from commitlake.pipelines.workflows.wait.outcomes import WaitResult as WaitResult
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 
 # Imported on first use, so that `commitlake --help` does not load PySpark and workers load only what they need.
 _MODULE_OF = {
