@@ -7,6 +7,8 @@ import pytest
 
 from commitlake import Producer, Store
 from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
+from commitlake.pipelines.engine.spark_internals.files import read_bytes, write_bytes
+from commitlake.pipelines.engine.spark_internals.hadoop_runtime import HadoopRuntime
 from commitlake.pipelines.messaging.consume import long_running
 from commitlake.pipelines.messaging.consume.fetching import pacing
 from commitlake.pipelines.messaging.inbox import marks
@@ -16,6 +18,7 @@ from commitlake.pipelines.storage.store.change_signal import begin_cycle
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.old_files import data_files
 from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.s3 import enable_s3
 from commitlake.pipelines.workflows.cycle.deferral import Undispatched
 from commitlake.schemas import CONSUMER_OFFSETS, CUTS
 from tests.histories import SHORT, commit_versions, cut_everything
@@ -73,6 +76,18 @@ def test_idle_job_sees_another_process_change_in_its_next_cycle(on_s3, monkeypat
         patch.setattr(recent_versions, "_changes", recent_versions._changes)
         other.create_topic("U")
     assert topics_in_next_cycle() == {"T", "U"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("stream", ["classic", "analytics"])
+def test_overwritten_object_is_read_afresh(spark, bucket, stream):
+    """A cluster that provides the connector has Hadoop's default stream, which caches objects."""
+    HadoopRuntime(spark).configure({f"fs.s3a.bucket.{bucket}.input.stream.type": stream})
+    path = f"s3a://{bucket}/signal"
+    enable_s3(spark, path)
+    for content in (b"old", b"new"):
+        write_bytes(spark, path, content)
+        assert read_bytes(spark, path, len(content)) == content
 
 
 @pytest.mark.slow

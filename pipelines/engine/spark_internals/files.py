@@ -25,6 +25,7 @@ from commitlake.pipelines.uris import S3_SCHEMES, local_path, scheme_of
 
 # Lock polling interval. A commit takes tens of milliseconds, and a poll less than one.
 SECONDS_BETWEEN_TRIES = 0.01
+S3A_STREAM_SETTING = "fs.s3a.input.stream.type"
 
 _default_schemes: WeakKeyDictionary[SparkSession, str] = WeakKeyDictionary()
 
@@ -92,11 +93,12 @@ def read_text(spark: SparkSession, path: str) -> str | None:
 
 
 def read_bytes(spark: SparkSession, path: str, size_bytes: int | None = None) -> bytes:
-    """Read a small file on the driver, or raise OSError. A known size saves a HEAD request on object stores."""
+    """Read a small file on the driver, or raise OSError. A known size can save a HEAD request on S3."""
     target, files = hadoop_path(spark, path)
     try:
         builder = files.openFile(target)
-        if size_bytes is not None:
+        # Without the ETag from that request, S3A's default stream returns the cached bytes of an overwritten object.
+        if size_bytes is not None and files.getConf().get(S3A_STREAM_SETTING) == "classic":
             builder = builder.opt("fs.option.openfile.length", str(size_bytes))
         stream = builder.build().get()
         try:

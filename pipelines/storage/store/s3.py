@@ -11,6 +11,7 @@ from commitlake.pipelines.engine.runtime.log_listing import load_log_stores
 from commitlake.pipelines.engine.runtime.maven import Artifact, fetch_jars
 from commitlake.pipelines.engine.s3_client import endpoint_from_environment, region_from_environment
 from commitlake.pipelines.engine.spark_internals.delta_log_stores import select_conditional_log_store
+from commitlake.pipelines.engine.spark_internals.files import S3A_STREAM_SETTING
 from commitlake.pipelines.engine.spark_internals.hadoop_runtime import HadoopRuntime
 from commitlake.pipelines.engine.spark_internals.hadoop_s3 import (
     AWS_ENVIRONMENT,
@@ -73,9 +74,9 @@ def enable_s3(spark: SparkSession, uri: str) -> None:
             return
         if not hadoop.has_class(S3A_FILE_SYSTEM):
             hadoop.add_jars(fetch_jars(s3_artifacts(hadoop.version)))
-            if not hadoop.setting("fs.s3a.input.stream.type"):
+            if not hadoop.setting(S3A_STREAM_SETTING):
                 # Hadoop 3.5's default prefetches, which adds requests for a store's many small files.
-                hadoop.configure({"fs.s3a.input.stream.type": "classic"})
+                hadoop.configure({S3A_STREAM_SETTING: "classic"})
         if not hadoop.setting("fs.s3a.endpoint") and (endpoint := endpoint_from_environment()):
             hadoop.configure({"fs.s3a.endpoint": endpoint, "fs.s3a.path.style.access": "true"})
         _use_aws_environment(HadoopRuntime(spark), urlsplit(uri).netloc)
