@@ -12,17 +12,18 @@ from tests.prerequisites import airflow_python
 
 @pytest.mark.nightly
 def test_airflow_demo_runs(tmp_path: Path) -> None:
-    with (tmp_path / "said").open("w+") as said:
-        done = subprocess.run(
-            [airflow_python(), PROJECT / "scripts" / "airflow_demo.py", "--port", "0"],
-            env={**os.environ, "AIRFLOW_HOME": str(tmp_path / "airflow")},
-            stdout=said,
-            stderr=subprocess.STDOUT,
-            timeout=800,
-        )
-        said.seek(0)
-        shown = said.read()
-    assert done.returncode == 0, shown
+    with subprocess.Popen(
+        [airflow_python(), PROJECT / "scripts" / "airflow_demo.py", "--port", "0"],
+        env={**os.environ, "AIRFLOW_HOME": str(tmp_path / "airflow")},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    ) as demo:
+        try:
+            shown, _ = demo.communicate()
+        finally:
+            demo.terminate()  # After SIGKILL, its Airflow would keep running.
+    assert demo.returncode == 0, shown
     runs = [line for line in shown.splitlines() if line.endswith(": success")]
     assert [run.split(":")[0] for run in runs] == [
         "ingest", "dispatch", "ingest", "dispatch", "deliver", "dispatch", "quality",
