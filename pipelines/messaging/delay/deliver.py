@@ -50,7 +50,12 @@ from commitlake.pipelines.storage.rocketmq.imported import (
     has_imports,
     is_imported,
 )
-from commitlake.pipelines.storage.rocketmq.names import REVIVE_PREFIX, SCHEDULE_TOPIC, TIMER_TOPIC
+from commitlake.pipelines.storage.rocketmq.names import (
+    RETRY_PREFIX,
+    REVIVE_PREFIX,
+    SCHEDULE_TOPIC,
+    TIMER_TOPIC,
+)
 from commitlake.pipelines.storage.rocketmq.properties import LONGEST, NAME_END, property_value, without
 from commitlake.pipelines.storage.rocketmq.record import property_pair
 from commitlake.pipelines.storage.rocketmq.times import FARTHEST_MS, clamp_time
@@ -405,7 +410,10 @@ def delivered_copies(
 def _first_due_ms(last_due_ms: Column) -> Column:
     """Return when a delivered message first fell due: not before its put, nor after this delivery. A retry keeps its own."""
     put_ms = F.when(F.col("origin_offset").isNull(), F.col("store_timestamp"))
-    return F.coalesce("first_due_ms", F.greatest(F.least(last_due_ms, "dequeue_ms"), put_ms))
+    is_retry = (F.col("reconsume_times") > 0) & F.col("real_topic").startswith(RETRY_PREFIX)
+    return F.coalesce(
+        "first_due_ms", F.when(~is_retry, F.greatest(F.least(last_due_ms, "dequeue_ms"), put_ms))
+    )
 
 
 @per_application

@@ -5,12 +5,15 @@ so the times are columns of the log rather than properties. A record that a brok
 lacks them, and counts from its own store time.
 """
 
-from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC
+from commitlake.pipelines.storage.rocketmq.names import DEAD_LETTER_PREFIX, DISCARD_TOPIC, RETRY_PREFIX
 
 FIRST_DUE_MS_SQL = "coalesce(first_due_ms, store_timestamp)"
 # A redrive restarts the age, but does not make the message newer than others.
 AGE_START_MS_SQL = "coalesce(redriven_ms, first_due_ms, store_timestamp)"
 # The `first_due_ms` that a record passes on. A parked record or a discarded transaction has not fallen due by being stored.
-INHERITED_FIRST_DUE_MS_SQL = (
-    f"IF(due_ms IS NULL AND topic != '{DISCARD_TOPIC}', {FIRST_DUE_MS_SQL}, first_due_ms)"
-)
+# A retry or dead letter without one passes on none, so that `newest_only` keeps ranking its message by its birth. A redrive
+# clears the retry count, so it stores that time.
+INHERITED_FIRST_DUE_MS_SQL = f"""coalesce(first_due_ms, CASE
+    WHEN reconsume_times > 0 AND (startswith(topic, '{RETRY_PREFIX}') OR startswith(topic, '{DEAD_LETTER_PREFIX}'))
+        THEN IF(purpose = 'redrive', least(born_timestamp, store_timestamp), NULL)
+    WHEN due_ms IS NULL AND topic != '{DISCARD_TOPIC}' THEN store_timestamp END)"""

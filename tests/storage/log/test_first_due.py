@@ -4,6 +4,7 @@ import shutil
 
 import pytest
 
+from commitlake import ConsumeStatus, Store
 from commitlake.pipelines.messaging.delay import deliver
 from commitlake.pipelines.storage.log.first_due import AGE_START_MS_SQL, FIRST_DUE_MS_SQL
 from commitlake.pipelines.storage.store.store import StoreTables
@@ -86,3 +87,41 @@ def test_released_log_gains_the_columns_with_its_next_append(spark, commitlake, 
     slave = tmp_path / "new-slave"
     assert commitlake("replicate", "--store", slave, "--master", store.store.uri).exit_status == 0
     assert StoreHarness(commitlake, StoreTables(spark, str(slave)), tmp_path).rows()[-1].first_due_ms
+
+
+def test_retries_without_a_first_due_time_stay_older_than_later_messages(harness):
+    shop = harness()
+    store = Store(shop.store.spark, shop.store.uri)
+    keys = ("dead", "parked", "failing")
+    shop.put(at(10), *({"topic": "T", "queue_id": 0, "keys": key, "body": f"new {key}"} for key in keys))
+    parked = "REAL_TOPIC\x01%RETRY%g\x02REAL_QID\x010\x02"
+    # Born at second 0, and appended again by a broker or an earlier release.
+    *_, failing = shop.append(
+        *(
+            {
+                "topic": topic,
+                "body": f"old {key}".encode(),
+                "properties": f"KEYS\x01{key}\x02RETRY_TOPIC\x01T\x02{more}",
+                "reconsume_times": 1,
+                "store_timestamp": at(20),
+                "due_ms": at(30) if more else None,
+            }
+            for key, topic, more in zip(
+                keys, ("%DLQ%g", "SCHEDULE_TOPIC_XXXX", "%RETRY%g"), ("", parked, ""), strict=True
+            )
+        )
+    )
+    store.subscribe(group="g", topic="T", now_ms=at(20))
+    send_back(shop, at(21), [failing])
+    assert store.redrive("topic = '%DLQ%g'", now_ms=at(40)).redriven == 1
+    assert store.run_cycle(now_ms=at(600), maintain=False).deliver.delivered == 2
+
+    calls = shop.directory / "calls"
+
+    def listener(message):
+        with open(calls, "a") as file:
+            file.write(f"{message.body.decode()}\n")
+        return ConsumeStatus.CONSUME_SUCCESS
+
+    store.consume(group="g", topic="T", listener=listener, newest_only=True, now_ms=at(600))
+    assert sorted(calls.read_text().splitlines()) == sorted(f"new {key}" for key in keys)
