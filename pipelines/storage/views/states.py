@@ -97,6 +97,8 @@ _IS_REPLACED = """(array_contains(marks.source_offset, backoff.physical_offset)
 _RULES = (
     _Rule(State.ERASED, "is_erased", attempts="NULL"),
     _Rule(State.EXPIRED, "is_expired AND is_settled OR NOT held.has_content", attempts="NULL"),
+    # The checks of a cancelled transaction continue, but no redrive returns it.
+    _Rule(State.CANCELLED, f"held.topic = '{DISCARD_TOPIC}' AND is_cancelled"),
     # A broker writes its markers late, so it can also discard a transaction that was rolled back.
     _Rule(State.DISCARDED, f"held.topic = '{DISCARD_TOPIC}' AND NOT is_marked"),
     _Rule(State.OPEN_TRANSACTION, f"held.topic = '{HALF_TOPIC}' AND is_pending", _after("checks", "check"), is_open=True),

@@ -291,3 +291,14 @@ def test_expiry_of_a_topic(harness):
     assert states(store, retried) == {"waiting": 1}
     expire(4)
     assert [states(store, each) for each in (second, retried)] == [{"expired": 1}] * 2
+
+
+def test_cancelled_transaction_stays_cancelled_after_its_last_check(harness):
+    shop = harness(transactionCheckMax="0")
+    store = opened(shop)
+    receipt = shop.put(START_MS, message("half", transaction=True, producer_group="silent"))["receipt"]
+    store.subscribe(group="g", topic="T", now_ms=START_MS)
+    assert store.cancel("T", "half", now_ms=START_MS).cancelled == 1
+    checker = {"silent": lambda _: TransactionState.UNKNOWN}
+    assert store.check_transactions(checker=checker, now_ms=START_MS + HOUR_MS).discarded == 1
+    assert states(store, receipt) == {"cancelled": 1}
