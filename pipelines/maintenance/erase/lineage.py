@@ -18,7 +18,13 @@ from commitlake.pipelines.storage.log.redactions import IDENTITY
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, TRANSACTION_BITS
 from commitlake.pipelines.storage.rocketmq.imported import is_from_broker, is_imported
 from commitlake.pipelines.storage.rocketmq.message_ids import message_id, message_id_sql
-from commitlake.pipelines.storage.rocketmq.names import TIMER_TOPIC, TRACE_TOPIC
+from commitlake.pipelines.storage.rocketmq.names import (
+    DEAD_LETTER_PREFIX,
+    HOLDING_TOPICS,
+    RETRY_PREFIX,
+    TIMER_TOPIC,
+    TRACE_TOPIC,
+)
 from commitlake.pipelines.storage.rocketmq.properties import NAME_END, PROPERTY_END, stored_property
 from commitlake.pipelines.storage.rocketmq.published import (
     GENERATED_KEY,
@@ -36,6 +42,7 @@ from commitlake.pipelines.storage.views.traces import traced_ids_sql
 # Each is parsed once into a column, because a copy of the parser in each link would take seconds to plan.
 _PROPERTIES = (
     "UNIQ_KEY", "KEYS", "TAGS", "REAL_TOPIC", "TIMER_DEL_UNIQKEY", "ORIGIN_MESSAGE_ID", "DLQ_ORIGIN_MESSAGE_ID",
+    "RETRY_TOPIC",
 )  # fmt: skip
 _SOURCES = "_commitlake_sources"
 
@@ -44,7 +51,7 @@ def described(log: DataFrame) -> DataFrame:
     """Reduce log rows to what an erasure needs to know about them. Reads no bodies.
 
     `seeks` are the links that lead from a row to others, and `links` those of them that `erasures` may keep. `words` are
-    the row's keys.
+    the row's keys. `cancel_name` is the `TOPIC+UNIQUE_KEY` by which a request to cancel names the row's message.
     """
     return log.select("*", *_parsed_properties()).select(*_description())
 
@@ -84,7 +91,17 @@ def _description() -> list[Column]:
         _with_sources(seeks).alias("seeks"),
         _with_sources(stored).alias("links"),
         F.array_remove(F.split(F.concat_ws(" ", unique_key, _property("KEYS")), " "), "").alias("words"),
+        _cancel_name().alias("cancel_name"),
     ]
+
+
+def _cancel_name() -> Column:
+    topic = F.col("topic")
+    target = F.when(topic.isin(*HOLDING_TOPICS), _property("REAL_TOPIC")).otherwise(topic)
+    is_retry = target.startswith(RETRY_PREFIX) | target.startswith(DEAD_LETTER_PREFIX)
+    home = F.coalesce(F.when(is_retry, _property("RETRY_TOPIC")), target)
+    cancels = F.when(topic == TIMER_TOPIC, _property("TIMER_DEL_UNIQKEY"))
+    return F.coalesce(cancels, F.concat(home, F.lit("+"), _property("UNIQ_KEY")))
 
 
 def with_copies(log: DataFrame, seeds: RowSet, known_links: DataFrame | None = None) -> RowSet:

@@ -134,7 +134,9 @@ def erase(
     expect_no_snapshots(snapshot, topic)
     predicate = Predicate.parse(snapshot, where, topic)
     with context.progress("searching", None):
-        selection = select(snapshot, predicate, _searchable_slaves(context, snapshot), expired_where or {})
+        selection = select(
+            snapshot, predicate, _searchable_slaves(context, snapshot), expired_where or {}, context.now_ms
+        )
     topics = _count_by_topic(selection.log)
     if (losses := "; ".join(_losses_of_others(topics, selection.shared))) and not whole_messages:
         if not dry_run:
@@ -267,6 +269,11 @@ def _summary(
     """Count the selected rows, and tell the user about side effects and about data that stays outside the store."""
     records = selection.log.rows
     elsewhere = tuple(out_of_reach(snapshot, records)) if topics else ()
+    if (pending := selection.pending_requests) is not None and pending.count:
+        elsewhere += (
+            f"the unique keys in {_describe(pending, _first_offsets(pending), 'cancellation')}, which can still stop a "
+            "later message. To erase such a record and end its effect, select it by its physical_offset",
+        )
     for place in elsewhere:
         context.info(f"clean separately, because erase does not change it: {place}")
     skipped = tuple(unsearched(snapshot, predicate))
@@ -302,6 +309,8 @@ def _first_offsets(messages: RowSet | None) -> tuple[int, ...]:
     return tuple(row[0] for row in first.collect())
 
 
-def _describe(messages: RowSet, offsets: Sequence[int]) -> str:
+def _describe(messages: RowSet, offsets: Sequence[int], noun: str = "message") -> str:
     more = ", and more" if messages.count > MAX_NAMED else ""
-    return f"{plural(messages.count, 'message')} (physical_offset {', '.join(map(str, offsets[:MAX_NAMED]))}{more})"
+    return (
+        f"{plural(messages.count, noun)} (physical_offset {', '.join(map(str, offsets[:MAX_NAMED]))}{more})"
+    )

@@ -18,12 +18,19 @@ from commitlake.pipelines.maintenance.erase.leftovers import (
 from commitlake.pipelines.maintenance.erase.lineage import described, trace_links, with_copies
 from commitlake.pipelines.maintenance.erase.predicate import ROW_ID, Predicate, content_only
 from commitlake.pipelines.maintenance.erase.records import IS_HIT, is_bookkeeping
+from commitlake.pipelines.maintenance.erase.requests import (
+    can_cancel_later_message,
+    quoting_requests,
+    with_spent_requests,
+)
 from commitlake.pipelines.maintenance.erase.row_set import RowSet
 from commitlake.pipelines.maintenance.erase.scrubs import with_superseded
 from commitlake.pipelines.maintenance.erase.shared import SharedMessages, exploded_by_topic, find_shared
 from commitlake.pipelines.maintenance.erase.source_tables import with_table_links
 from commitlake.pipelines.storage.dispatch.entries import message_index_entries
 from commitlake.pipelines.storage.log.redactions import IDENTITY
+from commitlake.pipelines.storage.metadata.topics import read_topics
+from commitlake.pipelines.storage.metadata.unique_windows import unique_windows
 from commitlake.pipelines.storage.rocketmq.record import property_pair, property_pairs
 from commitlake.pipelines.storage.rocketmq.redaction import ERASED_TEXT, has_content
 from commitlake.pipelines.storage.store.epochs import read_epochs
@@ -53,13 +60,14 @@ class Selection:
 
     Attributes:
         matched: The number of log rows that the predicate selected.
-        log: Those rows with their copies and traces, as `described` returns them.
+        log: Those rows with their copies, traces and spent requests to cancel, as `described` returns them.
         cut_rows: Truncated records of the store and its slaves, in the same form. None if there are no such records.
         rejected: The `batch_id` and `arrival` of rejected input rows. None if there are no such rows.
         materialized: The `topic` and `physical_offset` of matching messages that have expired in a store but not in its
             materialized tables. None if no such table was searched.
         single_rows: The matching rows of expired messages in tables that have several rows per message.
         shared: The records of `log` that also hold other people's rows.
+        pending_requests: The requests that quote an erased key and stay, because they can still cancel a later message.
     """
 
     matched: int
@@ -69,6 +77,7 @@ class Selection:
     materialized: DataFrame | None
     single_rows: Sequence[MatchingRows]
     shared: SharedMessages
+    pending_requests: RowSet | None
 
     def count_expired(self) -> int:
         """Count the expired messages of which materialized tables lose rows."""
@@ -78,7 +87,11 @@ class Selection:
 
 
 def select(
-    snapshot: Snapshot, predicate: Predicate, slaves: Sequence[Snapshot], expired_where: Mapping[str, str]
+    snapshot: Snapshot,
+    predicate: Predicate,
+    slaves: Sequence[Snapshot],
+    expired_where: Mapping[str, str],
+    now_ms: int,
 ) -> Selection:
     """Find what the predicate selects in a master and its slaves.
 
@@ -119,6 +132,19 @@ def select(
             matched, found = matched + further.count, RowSet.of(found.rows.unionByName(further.rows))
             earlier = found.among(remainders, IDENTITY)
         truncated = _union([_cut_rows(each, predicate) for each in stores if has_cut_rows(each)])
+        named = found if truncated is None else RowSet.of(found.rows.unionByName(truncated))
+        pending = None
+        if named.count:
+            is_pending = can_cancel_later_message(unique_windows(read_topics(snapshot)), now_ms)
+            if (requests := quoting_requests(log, named, is_pending)).count:
+                found = RowSet.of(with_spent_requests(found.rows, log, requests))
+                pending = RowSet.of(requests.rows.where("is_pending").distinct())
+            if truncated is not None:
+                cut = reduce(
+                    DataFrame.unionByName, (each.read(CUT_ROWS) for each in stores if has_cut_rows(each))
+                )
+                requests = quoting_requests(cut, named, F.lit(False))
+                truncated = with_spent_requests(truncated, cut, requests).localCheckpoint()
         rejected = [each.read(REJECTED_MESSAGES) for each in stores if not each.is_empty(REJECTED_MESSAGES)]
         return Selection(
             matched,
@@ -128,6 +154,7 @@ def select(
             _union(materialized),
             expired.rows,
             find_shared(snapshot, predicate, exploded, found, log, messages, earlier),
+            pending,
         )
 
 
