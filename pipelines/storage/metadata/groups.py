@@ -7,6 +7,7 @@ from typing import Any
 
 from commitlake.pipelines.errors import BadInput, as_sentence
 from commitlake.pipelines.formatting import nearest
+from commitlake.pipelines.storage.encodings.offset_changes import Cause
 from commitlake.pipelines.storage.metadata.topics import (
     difference,
     expect_few_retry_queues,
@@ -24,7 +25,7 @@ from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.small_tables import write_if_changed
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.schemas import SUBSCRIPTION_GROUPS
+from commitlake.schemas import OFFSET_HISTORY, SUBSCRIPTION_GROUPS
 
 QueueOfGroup = tuple[str, str, int]
 
@@ -116,12 +117,22 @@ def read_groups(snapshot: Snapshot) -> Groups:
 
 def plan_create_group(snapshot: Snapshot, config: SubscriptionGroupConfig) -> Plan:
     """Plan creating a consumer group. The plan is empty if an identical group exists."""
+    if config.group not in read_groups(snapshot):
+        config = _with_first_generations(snapshot, config)
     return _with_retry_queues(
         snapshot,
         config.group,
         _plan_groups(snapshot, lambda groups: with_group_created(groups, config)),
         config.retry_queue_nums,
     )
+
+
+def _with_first_generations(snapshot: Snapshot, config: SubscriptionGroupConfig) -> SubscriptionGroupConfig:
+    """Continue a deleted group's generations. Its skips, failures and finished calls would otherwise apply again."""
+    history = snapshot.rows(OFFSET_HISTORY, group=config.group)
+    ended = sorted((row.generation, row.topic) for row in history if row.cause == Cause.UNSUBSCRIBE)
+    first = {FIRST_GENERATION + topic: str(generation + 1) for generation, topic in ended}
+    return replace(config, attributes={**config.attributes, **first})
 
 
 def plan_update_group(snapshot: Snapshot, name: str, changes: Mapping[str, Any]) -> Plan:

@@ -169,6 +169,15 @@ def test_age_counts_from_the_first_due_time_through_retries(group, delivery):
     assert group.skips() == [(body, "too_old") for body in "abc"]
 
 
+def test_skips_of_a_deleted_group_do_not_bind_its_new_subscription(group):
+    group.put("ab", "c")
+    now_ms = START_MS + 2 * HOUR_MS
+    assert group.run(now_ms, max_age="1h").skipped == 3
+    group.store.unsubscribe(group="g", topic="T", now_ms=now_ms)
+    group.store.delete_group("g")
+    assert (group.run(now_ms).consumed, group.called()) == (3, "abc")
+
+
 def test_buffered_message_gets_too_old(group, monkeypatch):
     monkeypatch.setattr(clearance, "MIN_SECONDS", 0)
     group.put("ab")
