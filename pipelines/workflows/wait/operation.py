@@ -43,7 +43,7 @@ def wait_consumed(
             retained messages of all earlier runs.
         batch_id: Instead of a receipt, the batch id under which files, a table or a DataFrame were put.
         topic: Wait until the group has subscribed to these topics, and count the messages of other topics as done.
-            Default: the topics that the group reads, as soon as the input has a message in one of them.
+            By default, the wait covers the topics that the group reads, as soon as the input has a message in one.
         timeout: The most seconds to wait. Default: no limit.
         no_wait: Check once, and return even if messages are open.
         allow_dead_letters: Count dead letters, dropped messages and discarded transactions in `failed`, and keep
