@@ -6,13 +6,18 @@ from commitlake import Store
 from commitlake.pipelines.maintenance.erase.reach import out_of_reach
 from commitlake.pipelines.maintenance.retention.groups import describe_unread, first_unread_segments
 from commitlake.pipelines.maintenance.retention.losses import group_losses
-from commitlake.pipelines.messaging.consume.offsets.committed import plan_retry_positions
+from commitlake.pipelines.messaging.consume.offsets.committed import (
+    plan_in_flight,
+    plan_reset,
+    plan_retry_positions,
+)
 from commitlake.pipelines.reading.query.fronts import count_finished
 from commitlake.pipelines.storage.encodings.key_positions import KeyPosition, ReadQueue
 from commitlake.pipelines.storage.encodings.retry_positions import RetryPositions
+from commitlake.pipelines.storage.encodings.waits import Wait
 from commitlake.pipelines.storage.metadata.group_offsets import plan_restart_offsets
 from commitlake.pipelines.storage.store.commit import commit
-from commitlake.schemas import FINISHED_AHEAD, KEY_POSITIONS
+from commitlake.schemas import FINISHED_AHEAD, IN_FLIGHT, KEY_POSITIONS, OFFSET_HISTORY
 from tests.harness import START_MS, raw
 from tests.maintenance.retention.test_cancellations import append
 from tests.reading.query.test_key_positions import TENANT, key_of, leave_behind, positions_of
@@ -82,3 +87,12 @@ def test_topic_that_a_broker_has_recreated_keeps_no_finished_messages(store):
     assert [
         row.topic for table in (KEY_POSITIONS, FINISHED_AHEAD) for row in store.snapshot().rows(table)
     ] == ["U", "U"]
+
+
+def test_topic_that_a_broker_has_recreated_keeps_no_resets_or_attempts(store):
+    queues = [("T", 0), ("U", 0)]
+    commit(store, lambda at: plan_reset(at, "g", dict.fromkeys(queues, 5), START_MS))
+    commit(store, lambda at: plan_in_flight(at, "g", dict.fromkeys(queues, (Wait(5, 2, START_MS),)), ()))
+    commit(store, lambda at: plan_restart_offsets(at, {"T"}, (), START_MS))
+    snapshot = store.snapshot()
+    assert [row.topic for table in (OFFSET_HISTORY, IN_FLIGHT) for row in snapshot.rows(table)] == ["U", "U"]

@@ -106,13 +106,11 @@ def plan_unsubscribe(snapshot: Snapshot, group: str, topic: str, now_ms: int) ->
     # Written even if there are no offsets, so that a consumer's first commit conflicts and sees the change.
     if writes or offsets:
         writes.append(keyed_write(snapshot, CONSUMER_OFFSETS, [], group, [topic], is_first=False))
-    if offsets:
         # The filter gets a row of its own, which stays valid if only the subscription is deleted.
         changes = filter_replacements(snapshot, group, topic)
         ended = OffsetChange(Cause.UNSUBSCRIBE, 0)
-        changes += [
-            (*each, ended) for each in cursors_of(snapshot, group, topic) if each[2].offset is not None
-        ]
+        # A queue without an offset can have skips and failures too, and only these rows outlast a deletion of the group.
+        changes += [(*each, ended) for each in cursors_of(snapshot, group, topic)]
         writes = list(with_history(snapshot, group, changes, writes, now_ms))
     positions = snapshot.rows(KEY_POSITIONS, group=group, topic=topic)
     queues = {(topic, row.queue_id) for row in (*offsets, *positions)}

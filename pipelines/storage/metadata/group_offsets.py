@@ -7,12 +7,12 @@ active group in every round, which would write a file for each. Its table is the
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 
-from commitlake.pipelines.storage.metadata.groups import QueueOfGroup
+from commitlake.pipelines.storage.metadata.groups import QueueOfGroup, groups_or_defaults
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.role import is_mirror
 from commitlake.pipelines.storage.store.row_filter import one_of
 from commitlake.pipelines.storage.store.snapshot import ALL_GROUPS, Snapshot
-from commitlake.schemas import CONSUMER_OFFSETS, FINISHED_AHEAD, KEY_POSITIONS
+from commitlake.schemas import CONSUMER_OFFSETS, FINISHED_AHEAD, IN_FLIGHT, KEY_POSITIONS, OFFSET_HISTORY
 
 # Maps (group, topic, queue_id, client_id) to (next_offset, generation, committed_timestamp).
 OffsetRows = dict[tuple[str, str, int, str], tuple[int, int, int]]
@@ -22,10 +22,14 @@ def plan_advance_offsets(snapshot: Snapshot, offsets: Mapping[QueueOfGroup, int]
     """Plan to move consumer offsets forward to `offsets`, except those that an operator has reset in this store."""
     before = _read(snapshot) if offsets else {}
     after = dict(before)
+    # Only an offset that is missing or has a later generation can follow an unsubscription.
+    names = {queue[0] for queue in offsets if (row := before.get((*queue, ""))) is None or row[1]}
+    groups = groups_or_defaults(snapshot, names) if names else {}
     for queue, offset in offsets.items():
-        next_offset, generation, _ = before.get((*queue, ""), (offset - 1, 0, 0))
-        if not generation and next_offset < offset:
-            after[*queue, ""] = (offset, 0, now_ms)
+        first = groups[queue[0]].first_generation(queue[1]) if queue[0] in groups else 0
+        next_offset, generation, _ = before.get((*queue, ""), (offset - 1, first, 0))
+        if (not generation or generation == first) and next_offset < offset:
+            after[*queue, ""] = (offset, generation or 0, now_ms)
     return _plan_update(snapshot, before, after)
 
 
@@ -39,11 +43,11 @@ def plan_restart_offsets(
         for key, values in before.items()
         if key[1] not in gone
     }
-    # The generations stay, so these rows would mark the new messages as finished.
+    # The generations stay, so these rows would mark the new messages as finished, failed or passed over.
     is_restarted = one_of("topic", {*recreated, *gone})
     deletions = (
-        snapshot.replace(table, [], is_restarted, key=ALL_GROUPS)
-        for table in (FINISHED_AHEAD, KEY_POSITIONS)
+        snapshot.replace(table, [], is_restarted, key=ALL_GROUPS if table is not OFFSET_HISTORY else "")
+        for table in (FINISHED_AHEAD, KEY_POSITIONS, IN_FLIGHT, OFFSET_HISTORY)
         if snapshot.may_have(table, is_restarted)
     )
     return Plan((*deletions, *_plan_update(snapshot, before, after).writes))

@@ -1,7 +1,7 @@
 """Consumer groups: RocketMQ's SubscriptionGroupConfig (docs/rocketmq/store.md 7.4 and 7.5)."""
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
@@ -25,6 +25,7 @@ from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.small_tables import write_if_changed
 from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.views.groups import FIRST_GENERATION
 from commitlake.schemas import OFFSET_HISTORY, SUBSCRIPTION_GROUPS
 
 QueueOfGroup = tuple[str, str, int]
@@ -38,8 +39,6 @@ IGNORED_COLUMNS = (
 DEFAULT_RETRY_MAX_TIMES = 16
 # The attribute of a group whose `retry_max_times` was explicitly set to the default value.
 RETRY_LIMIT_IS_SET = "commitlake.retry.max.times.set"
-# Followed by a topic that the group has unsubscribed from, the attribute with the generation of its next offsets there.
-FIRST_GENERATION = "commitlake.first.generation."
 # Followed by a topic, the attribute that records who has set the group's filter there, and whether it is confirmed.
 FILTER_NOTE = "commitlake.filter."
 # Followed by a topic, the attribute with the `max_age` of the group's latest run there.
@@ -93,6 +92,13 @@ class SubscriptionGroupConfig:
         """Return the generation in which a queue without an offset starts. No earlier subscription has used it."""
         return int(self.attributes.get(FIRST_GENERATION + topic, 0))
 
+    def with_generations_of(self, earlier: SubscriptionGroupConfig) -> SubscriptionGroupConfig:
+        """Keep the `first_generation` of each topic from the configuration that this one replaces."""
+        kept = {
+            name: value for name, value in earlier.attributes.items() if name.startswith(FIRST_GENERATION)
+        }
+        return replace(self, attributes={**self.attributes, **kept})
+
     @property
     def without_effect(self) -> list[str]:
         """The names of the group's options that are stored for RocketMQ but that commitlake ignores.
@@ -115,24 +121,35 @@ def read_groups(snapshot: Snapshot) -> Groups:
     }
 
 
+def groups_or_defaults(snapshot: Snapshot, names: Collection[str]) -> Groups:
+    """Return the named groups. A missing one has the defaults, and continues the generations that it has used.
+
+    Deleting a group keeps its skips, failures and finished calls, which would apply again in an earlier generation.
+    """
+    groups = read_groups(snapshot)
+    missing = {name: dict[str, str]() for name in names if name not in groups}
+    for row in sorted(snapshot.rows(OFFSET_HISTORY) if missing else (), key=lambda row: row.generation):
+        if row.group in missing and row.cause == Cause.UNSUBSCRIBE:
+            missing[row.group][FIRST_GENERATION + row.topic] = str(row.generation + 1)
+    return {
+        name: groups.get(name) or SubscriptionGroupConfig(name, attributes=missing[name]) for name in names
+    }
+
+
+def read_first_generation(snapshot: Snapshot, name: str, topic: str) -> int:
+    """Return the `first_generation` of a group, which need not exist."""
+    return groups_or_defaults(snapshot, [name])[name].first_generation(topic)
+
+
 def plan_create_group(snapshot: Snapshot, config: SubscriptionGroupConfig) -> Plan:
     """Plan creating a consumer group. The plan is empty if an identical group exists."""
-    if config.group not in read_groups(snapshot):
-        config = _with_first_generations(snapshot, config)
+    config = config.with_generations_of(groups_or_defaults(snapshot, [config.group])[config.group])
     return _with_retry_queues(
         snapshot,
         config.group,
         _plan_groups(snapshot, lambda groups: with_group_created(groups, config)),
         config.retry_queue_nums,
     )
-
-
-def _with_first_generations(snapshot: Snapshot, config: SubscriptionGroupConfig) -> SubscriptionGroupConfig:
-    """Continue a deleted group's generations. Its skips, failures and finished calls would otherwise apply again."""
-    history = snapshot.rows(OFFSET_HISTORY, group=config.group)
-    ended = sorted((row.generation, row.topic) for row in history if row.cause == Cause.UNSUBSCRIBE)
-    first = {FIRST_GENERATION + topic: str(generation + 1) for generation, topic in ended}
-    return replace(config, attributes={**config.attributes, **first})
 
 
 def plan_update_group(snapshot: Snapshot, name: str, changes: Mapping[str, Any]) -> Plan:

@@ -12,6 +12,9 @@ from commitlake.pipelines.storage.views.retries import POP_RETRY_TOPICS_SQL
 from commitlake.pipelines.storage.views.topics import QUEUE_ENDS
 from commitlake.pipelines.storage.views.view import View
 
+# Followed by a topic that the group has unsubscribed from, the attribute with the generation of its next offsets there.
+FIRST_GENERATION = "commitlake.first.generation."
+
 # The groups that have existed but have no configuration now, as `metadata/deleted_groups.py` defines them.
 DELETED_GROUPS_SQL = f"""
     SELECT explode(IF(array_contains(existing, '{FIRST_GROUPS[0]}'), array_except(former, existing), NULL)) AS deleted_group

@@ -18,9 +18,9 @@ def offsets_with_ranges_sql(selection_sql: Callable[[str], str]) -> str:
     """
     restarts = ", ".join(f"'{cause}'" for cause in RESTARTS)
     return f"""
-    SELECT *, filter(coalesce(changes, array()), it -> it.cause NOT IN ({restarts}) OR it.generation < generation) AS valid,
+    SELECT *, filter(nvl(changes, array()), it -> it.cause NOT IN ({restarts}) OR it.generation < generation) AS valid,
            try_element_at(valid, -1) AS newest, {IS_CLIENT_SQL} AS is_client,
-           concat(valid, array(struct({LONG_MAX} AS sequence, NULL AS cause, coalesce(newest.next_offset, 0) AS read_from,
+           concat(valid, array(struct({LONG_MAX} AS sequence, NULL AS cause, nvl(newest.next_offset, 0) AS read_from,
                {LONG_MAX} AS read_to, NULL AS behind, 0L AS next_offset, generation, newest.next AS selection,
                NULL AS next))) AS ranges
     FROM {{consumer_offsets}}
@@ -35,7 +35,7 @@ def offsets_with_ranges_sql(selection_sql: Callable[[str], str]) -> str:
 
 def last_read_sql(offset: str, retried_topic: str, is_unread: str = "false") -> str:
     """Find the last of the `ranges` in which any client has read an offset, except those `it` for which `is_unread`."""
-    end = f"coalesce(try_element_at(map_from_entries(it.behind), {retried_topic}), it.read_to)"
+    end = f"nvl(try_element_at(map_from_entries(it.behind), {retried_topic}), it.read_to)"
     is_read = f"it.read_from <= {offset} AND {offset} < {end} AND NOT {is_unread}"
     return f"try_element_at(filter(ranges, it -> {is_read}), -1)"
 

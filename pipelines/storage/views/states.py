@@ -84,7 +84,7 @@ NOT_CONSUMED_DETAIL, BEHIND_FILTER_DETAIL = "not consumed yet", "consumed, unles
 
 _FAILED = "latest.reconsume_times"
 _FAILED_SO_FAR = f"IF(latest.owner IS NULL, 0, {_FAILED})"
-_IS_DROPPED = "dropped.physical_offset >= coalesce(latest.physical_offset, 0)"
+_IS_DROPPED = "dropped.physical_offset >= nvl(latest.physical_offset, 0)"
 # A redrive settles a backoff if the group gets its copy instead. The record that does so is a mark.
 _IS_REPLACED = """(array_contains(marks.source_offset, backoff.physical_offset)
     AND latest.physical_offset > backoff.physical_offset)"""
@@ -113,7 +113,7 @@ _RULES = (
     _Rule(State.DEAD_LETTERED, "dead IS NOT NULL", _after("dead.reconsume_times", "attempt"),
         "dead.reconsume_times", is_open=True),
     _retrying(f"backoff IS NOT NULL AND {_IS_REPLACED} IS NOT TRUE", "backoff.reconsume_times", "backoff.due_ms"),
-    _Rule(State.REDRIVEN, "redriven.physical_offset >= coalesce(latest.physical_offset, 0)", "concat('to ', redriven_to)"),
+    _Rule(State.REDRIVEN, "redriven.physical_offset >= nvl(latest.physical_offset, 0)", "concat('to ', redriven_to)"),
     _Rule(State.DROPPED, _IS_DROPPED, attempts="dropped.reconsume_times", is_open=True),
     _Rule(State.UNKNOWN, "latest IS NULL", "'its retry is not in the log'", "NULL"),
     _Rule(State.EXPIRED, "NOT latest.has_content", attempts="NULL"),
@@ -164,7 +164,7 @@ _PENDING = """filter(events, it -> it.kind = 'held' AND it.due_ms IS NOT NULL AN
                 AND other.physical_offset > it.physical_offset)))"""
 _IS_PENDING = "array_contains(pending.physical_offset, held.physical_offset)"
 # Several groups can share the row of an oversized dead letter, so a redrive to another group's retry topic does not count.
-_REDRIVE = "{0}.purpose <=> 'redrive' AND coalesce({0}.owner, `group`) = `group`"
+_REDRIVE = "{0}.purpose <=> 'redrive' AND nvl({0}.owner, `group`) = `group`"
 # One copy serves all dead letters of a message in the groups that it reaches.
 _IS_REDRIVEN = f"""exists(events, other -> {_REDRIVE.format("other")} AND (other.source_offset = it.physical_offset
     OR other.physical_offset > it.physical_offset AND (other.owner IS NOT NULL OR other.topic = home)))"""
@@ -220,7 +220,7 @@ failed AS (
                struct(it.store_timestamp, it.physical_offset, it.error), NULL))).error AS error
     FROM message
     LATERAL VIEW OUTER explode(array_distinct(flatten(transform(events,
-        it -> IF(it.owner IS NULL, coalesce(it.readers, array()), array(it.owner)))))) t AS `group`
+        it -> IF(it.owner IS NULL, nvl(it.readers, array()), array(it.owner)))))) t AS `group`
 ),
 in_group AS (
     SELECT * EXCEPT (events, new_method), {_newest(_IS_READABLE, _LATEST_FIELDS)} AS latest,
@@ -247,7 +247,7 @@ with_timers AS (
         )
         GROUP BY 1, 2
     ) AS cancel
-        ON held.topic = '{TIMER_TOPIC}' AND slot = coalesce(held.due_ms, physical_offset) AND held.due_ms IS NOT NULL
+        ON held.topic = '{TIMER_TOPIC}' AND slot = nvl(held.due_ms, physical_offset) AND held.due_ms IS NOT NULL
        AND cancelled_key = timer_key
 )
 SELECT

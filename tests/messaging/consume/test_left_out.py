@@ -178,6 +178,16 @@ def test_skips_of_a_deleted_group_do_not_bind_its_new_subscription(group):
     assert (group.run(now_ms).consumed, group.called()) == (3, "abc")
 
 
+def test_skips_of_an_ended_subscription_do_not_prevent_a_cancellation(group):
+    group.put("ab")
+    now_ms = START_MS + 2 * HOUR_MS
+    assert group.run(now_ms, max_age="1h").skipped == 2
+    group.store.unsubscribe(group="g", topic="T", now_ms=now_ms)
+    group.store.subscribe(group="g", topic="T", now_ms=now_ms)
+    group.store.cancel(where="physical_offset = 0", group="g", now_ms=now_ms)
+    assert (group.run(now_ms).cancelled, group.called()) == (1, "b")
+
+
 def test_buffered_message_gets_too_old(group, monkeypatch):
     monkeypatch.setattr(clearance, "MIN_SECONDS", 0)
     group.put("ab")

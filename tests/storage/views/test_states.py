@@ -76,6 +76,12 @@ def subscribed(kind: str, expression: str) -> dict:
     return {"topic": "T#", "expression_type": kind, "expression": expression}
 
 
+def starting(generation: int) -> dict:
+    """Return the tables of a subscription whose first offsets will have a generation."""
+    attributes = {"commitlake.first.generation.T#": str(generation)} if generation else {}
+    return {"subscriptions": subscribed("TAG", "*"), "subscription_groups": {"attributes": attributes}}
+
+
 def failure(outcome: str, at: int = 0, **more) -> dict:
     return {
         "source_offset": at,
@@ -287,6 +293,10 @@ CASES = {
     "read after a failed reset": fair({}, "consumed", lagging("b"), skips=skip("passed")),
     "too old": case([{}], "skipped", skips=skip("too_old")),
     "replaced ahead of the offset": case([{}], "skipped", read=0, skips=skip("replaced")),
+    "skipped before the first commit": case([{}], "skipped", read=None, skips=skip("too_old"), **starting(0)),
+    "skipped before an unsubscription": case([{}], "waiting", read=None, skips=skip("too_old"), **starting(1)),
+    "skipped after an unsubscription": case([{}], "skipped", read=None, skips=skip("too_old", 0, 1), **starting(1)),
+    "finished before an unsubscription": case([{}], "waiting", read=None, finished_ahead=ahead(0), **starting(1)),
     "skipped by another group": case([{}], "consumed", 1, skips=skip("too_old") | {"group": "other"}),
     "skipped, then cancelled": case([{}, FOR_ALL], "skipped", skips=skip("too_old")),
     "skipped, then redriven": case([{}, RETRY | REDRIVEN], "consumed", 1, retries_read=2, skips=skip("too_old")),
@@ -335,6 +345,8 @@ def numbered(row: dict, number: int) -> dict:
     """Give a row the names and offsets of its case."""
 
     def own(name, value):
+        if name == "attributes":
+            return {own("key", key): text for key, text in value.items()}
         if name in _OFFSETS and value is not None:
             return number if value < 0 else (number + 1) * 1_000 + value
         return value.replace("#", str(number)) if isinstance(value, str) else value

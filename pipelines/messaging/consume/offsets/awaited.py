@@ -12,6 +12,7 @@ from commitlake.pipelines.messaging.consume.offsets.tracker import OffsetTracker
 from commitlake.pipelines.messaging.consume.options import From, StartOptions
 from commitlake.pipelines.messaging.consume.queues.assignment import queues_of
 from commitlake.pipelines.messaging.consume.subscriptions.stored import Selection, Subscription
+from commitlake.pipelines.storage.metadata.groups import read_first_generation
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -58,6 +59,7 @@ def _start_at_first_message(
     def plan(snapshot: Snapshot) -> Plan:
         if has_started(topic, read_offsets(snapshot, group, client_id)):
             return Plan()
-        return plan_commit(snapshot, group, client_id, [OffsetAdvance((topic, 0), 0)], context.now_ms)
+        first = OffsetAdvance((topic, 0), 0, read_first_generation(snapshot, group, topic))
+        return plan_commit(snapshot, group, client_id, [first], context.now_ms)
 
     context.commit(plan)

@@ -33,7 +33,7 @@ from commitlake.pipelines.storage.encodings.retry_positions import (
 )
 from commitlake.pipelines.storage.encodings.waits import Wait, Waits
 from commitlake.pipelines.storage.log.claims import claims_taken
-from commitlake.pipelines.storage.metadata.groups import read_groups
+from commitlake.pipelines.storage.metadata.groups import read_first_generation
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.rocketmq.imported import has_imports
 from commitlake.pipelines.storage.rocketmq.names import retry_topic
@@ -182,12 +182,13 @@ def plan_commit(
     for each in reached:
         found = _found(snapshot, group, known, each)
         has_read = each.moves(found) or each.keys is not None
-        is_accepted = has_read and not each.is_reset(found) and not each.is_taken(found)
+        is_reset = each.is_reset(found) or _is_of_ended_subscription(snapshot, group, known, each)
+        is_accepted = has_read and not is_reset and not each.is_taken(found)
         if each.origin is None:
             cursor = _cursor(snapshot, group, each.queue, found)
             change = _change_by(snapshot, each, cursor, read_with) if is_accepted else OffsetChange()
             changes.append((each.queue, client_id, cursor, change))
-        if each.is_reset(found):
+        if is_reset:
             reset.append(each.queue)
         elif each.is_taken(found):
             taken.append(each.queue)
@@ -213,6 +214,16 @@ def plan_commit(
     return Plan(writes, {"reset": reset, "taken": taken, "recorded": recorded})
 
 
+def _is_of_ended_subscription(
+    snapshot: Snapshot, group: str, known: Mapping[Queue, Offset], advance: OffsetAdvance
+) -> bool:
+    """Return whether the group has unsubscribed since the run read a queue, and has yet to start the topic again."""
+    topic = advance.queue[0]
+    if advance.queue in known or has_started(topic, known):
+        return False
+    return advance.generation < read_first_generation(snapshot, group, topic)
+
+
 def _change_by(
     snapshot: Snapshot, advance: OffsetAdvance, cursor: Cursor, read_with: Subscription | None
 ) -> OffsetChange:
@@ -226,8 +237,7 @@ def _change_by(
 
 def _cursor(snapshot: Snapshot, group: str, queue: Queue, found: Offset | None) -> Cursor:
     if found is None:
-        config = read_groups(snapshot).get(group)
-        return Cursor(None, config.first_generation(queue[0]) if config else 0)
+        return Cursor(None, read_first_generation(snapshot, group, queue[0]))
     if queue[0] == retry_topic(group) and (positions := read_retry_positions(snapshot, group).get(queue)):
         return Cursor(positions.surveyed_to, found.generation, positions.behind)
     return Cursor(found.next_offset, found.generation)

@@ -38,7 +38,7 @@ from commitlake.pipelines.reading.query.key_positions import read_key_positions
 from commitlake.pipelines.reading.query.queues import read_queues
 from commitlake.pipelines.storage.encodings.key_positions import KeyPositions, ReadQueue
 from commitlake.pipelines.storage.encodings.waits import Wait, Waits
-from commitlake.pipelines.storage.metadata.groups import read_groups
+from commitlake.pipelines.storage.metadata.groups import read_first_generation
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan
@@ -372,8 +372,7 @@ class OffsetTracker:
             self._context.commit(plan)
 
     def _first_generation(self, snapshot: Snapshot) -> int:
-        group = read_groups(snapshot).get(self._group) if self.is_in_store else None
-        return 0 if group is None else group.first_generation(self._topic)
+        return read_first_generation(snapshot, self._group, self._topic) if self.is_in_store else 0
 
     def _commit_first_offsets(self, snapshot: Snapshot) -> None:
         """Store the initial offsets of all queues atomically when a group consumes for the first time.
