@@ -51,7 +51,7 @@ def commit_counts(work: Path) -> dict[Path, int]:
 
 
 def measure(work: Path, stack: ExitStack, ages: list[float], rounds: int, warm_ups: int) -> None:
-    spark = session("commitlake benchmark", has_many_queries=True)
+    spark = session("commitlake benchmark", has_many_queries=True, keeps_running=True)
     cluster = stack.enter_context(fake_cluster())
     for topic in ("Orders", "Binlog"):
         cluster.create(topic, brokers="a")

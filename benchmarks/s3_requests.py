@@ -69,11 +69,13 @@ def measure_cycles(s3: FaultProxy, directory: Path) -> None:
     run("run_cycle")
     busy, _ = run("run_cycle", "--input", ten)
     report("ten-message cycle", busy)
-    idle, result = run("run_cycle")
+    idle, _ = run("run_cycle")
     report("idle cycle", idle)
     # The first round is a whole idle cycle, whose duration depends on the machine. Only later rounds are counted.
+    # A single cycle cannot stand in for the first round, because it also leaves the note for skipping the next.
+    first, result = run("run_cycle", "--every", 2, "--for", 0)
     repeated, result = run("run_cycle", "--every", 2, "--for", 2 * result["seconds"] + 20)
-    report("idle round of --every", repeated - idle, result["ticks"] - 1)
+    report("idle round of --every", repeated - first, result["ticks"] - 1)
 
 
 def measure_sync(s3: FaultProxy, rounds: int) -> None:

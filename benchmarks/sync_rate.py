@@ -104,8 +104,9 @@ def measure(work: Path, servers: RealCluster, options: argparse.Namespace, every
     servers.do("create", topic=topic, queues=1 if is_feed else QUEUES)
     work.mkdir()
     with ExitStack() as stack:
+        store = str(work / "store")
         run = Run(
-            "sync", str(work / "store"), quiet=True, workload=Workload(has_many_queries=True), at_end=stack
+            "sync", store, quiet=True, workload=Workload.of("sync", store, {"every": every}), at_end=stack
         )
         job = operation.SyncJob(run, servers.namesrv, str(work / "lake"), topic)
         for index in range(1 + options.warm_ups + options.rounds):

@@ -47,7 +47,7 @@ def next_job_id(spark: SparkSession) -> int:
 
 
 def measure(work: Path, stack: ExitStack, count: int, rounds: int, warm_ups: int) -> None:
-    spark = session("commitlake benchmark", has_many_queries=True)
+    spark = session("commitlake benchmark", has_many_queries=True, keeps_running=True)
     cluster = stack.enter_context(fake_cluster())
     for topic in ("Binlog", *(f"T{index}" for index in range(count))):
         cluster.create(topic, brokers="a")

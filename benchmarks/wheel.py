@@ -2,7 +2,8 @@
 
     python benchmarks/wheel.py
 
-`make bench` does this itself. Run it by hand to start a benchmark with other options, under PYTHONPATH=build/installed.
+`make bench` does this itself. Run it by hand to start a benchmark with other options, under
+PYTHONPATH=$PWD/build/installed. The path must be absolute, because some benchmarks start commands in other directories.
 """
 
 import os
