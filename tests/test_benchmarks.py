@@ -15,7 +15,7 @@ from tests.conftest import PROJECT
 FOLDER = PROJECT / "benchmarks"
 SMALL = {
     "bytes_kept": "--messages 2000",
-    "commands": "--rounds 1 --only plain,sql,deliver",
+    "commands": "--rounds 1 --only plain,sql,skipped,submit",
     "small_jobs": "--rounds 1 --warm-ups 0 --aged 3x2",
     "inbox": "--files 3 --rounds 1 --warm-ups 0",
     "gateway": "--rounds 1 --seconds 0.5 --backlog 2000",
@@ -23,6 +23,7 @@ SMALL = {
     "deliver": "--messages 2000 --rounds 1 --warm-ups 0",
     "life_cycle": "--messages 2000 --through library --warm-up 0",
     "cancel": "--messages 2000",
+    "wait_consumed": "--messages 2000 --rounds 1 --warm-ups 0",
     "fairness": "--messages 2000 --seconds 8 --warm-up 0 --baseline 2 --rounds 1",
     "driver_share": "--messages 200,400 --warm-up 0 --only deliver --checksum",
     "due_to_listener": "--groups 2 --messages 1 --lead 0 --idle 1",
@@ -49,6 +50,7 @@ SMALL = {
     "paimon": "--cases json,steady --size 1000 --warm-up 0 --seconds 2",
     "lookups": "--messages 2000 --rounds 1",
     "search": "--messages 2000 --rounds 1",
+    "streams": "--batches 2 --rounds 1 --warm-ups 0 --idle 0.5",
     "topic_queries": "--messages 2000 --rounds 1",
     "decoding": "--messages 1000 --rounds 1",
     "materialize": "--messages 2000 --new 100 --rounds 1",
