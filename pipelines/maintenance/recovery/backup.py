@@ -12,6 +12,7 @@ A backup only reads the store, so a store of an earlier format keeps it. The bac
 """
 
 import json
+import uuid
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass
@@ -31,6 +32,7 @@ from commitlake.pipelines.engine.spark_internals.files import (
 )
 from commitlake.pipelines.engine.spark_internals.jvm import Py4JJavaError
 from commitlake.pipelines.errors import BadInput, StoreError, with_period
+from commitlake.pipelines.reading.streaming.branches import LogBranch, read_branches
 from commitlake.pipelines.storage.log.one_row import diverging_record
 from commitlake.pipelines.storage.store.backup_switch import (
     BACKUP_FILE,
@@ -351,7 +353,14 @@ class Backup:
 
     def _manifest(self, status: str) -> dict[str, Any]:
         tables = {name: asdict(pinned) for name, pinned in self.tables.items()}
-        return {"status": status, "store": self.store.uri, "made_ms": self.now_ms, "tables": tables}
+        branches = [*read_branches(self.store), LogBranch(uuid.uuid4().hex, self.append_seq)]
+        return {
+            "status": status,
+            "store": self.store.uri,
+            "made_ms": self.now_ms,
+            "tables": tables,
+            "branches": [each._asdict() for each in branches],
+        }
 
     def _expect_same_store(self) -> None:
         """Raise BadInput unless the destination's existing backup is an unmodified, earlier state of this store."""

@@ -14,6 +14,7 @@ from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddActi
 from commitlake.pipelines.engine.spark_internals.delta_snapshot import DeltaSnapshot
 from commitlake.pipelines.engine.spark_internals.delta_transaction import DataFiles
 from commitlake.pipelines.errors import StoreError, is_missing_file
+from commitlake.pipelines.reading.streaming.branches import branch_of
 from commitlake.pipelines.reading.streaming.position import StreamPosition, checkpoint_mismatch, of_topic
 from commitlake.pipelines.reading.streaming.selection import TopicSelection, offset_ranges
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
@@ -52,7 +53,11 @@ def from_delta_offset(
     offset = unread[0][0] if unread else max((end for _, end in offset_ranges(table.all_files())), default=0)
     append_seq = table.transaction_version(app_id(COMMITLOG))
     read_ahead = tuple(each for each in read if each[0] >= offset)
-    position = StreamPosition(newest.table_id, topic, append_seq, offset, read_ahead=read_ahead)
+    # The releases that wrote these offsets recorded no branches, so they can only have read the log's first one.
+    branch = branch_of(store, min(append_seq, 0))
+    position = StreamPosition(
+        newest.table_id, topic, append_seq, offset, read_ahead=read_ahead, branch=branch
+    )
     return replace(position, queues=_queues_read(snapshot, selection, position, table))
 
 

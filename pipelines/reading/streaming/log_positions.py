@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+from commitlake.pipelines.reading.streaming.branches import branch_of
 from commitlake.pipelines.reading.streaming.position import StreamPosition, of_topic, record_before
 from commitlake.pipelines.reading.streaming.selection import TopicSelection
 from commitlake.pipelines.storage.log.redactions import IDENTITY, can_expire_early, last_expired
@@ -26,13 +27,15 @@ def oldest_position(snapshot: Snapshot, topic: str) -> StreamPosition:
         offsets.min_offset if expired is None else expired + 1,
         queues=of_topic(offsets.min_queue_offsets, topic),
         holes=tuple(hole.from_offset for hole in holes_of_log(snapshot)),
+        branch=branch_of(snapshot.store, offsets.append_seq),
     )
 
 
 def newest_position(snapshot: Snapshot, topic: str, earlier: StreamPosition | None) -> StreamPosition:
     """Return the position at the log's end. An `earlier` result for this same log can save the Spark jobs."""
+    branch = branch_of(snapshot.store, snapshot.transaction_version(COMMITLOG))
     if earlier is not None and (position := _after_few_rows(snapshot, earlier)) is not None:
-        return position
+        return replace(position, branch=branch)
     offsets = read_log_offsets(snapshot)
     return StreamPosition(
         snapshot.table_id(COMMITLOG),
@@ -41,6 +44,7 @@ def newest_position(snapshot: Snapshot, topic: str, earlier: StreamPosition | No
         offsets.next_offset,
         record_before(snapshot, offsets.next_offset),
         of_topic(offsets.next_queue_offsets, topic),
+        branch=branch,
     )
 
 
@@ -97,4 +101,5 @@ def limited_position(
         last_record=record_before(snapshot, offset),
         queues=None if start.queues is None else {**start.queues, **read_to},
         read_ahead=tuple(each for each in start.read_ahead if each[1] > offset),
+        branch=target.branch,
     )

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.reading.streaming.branches import branch_of
 from commitlake.pipelines.reading.streaming.position import StreamPosition, checkpoint_mismatch, record_before
 from commitlake.pipelines.reading.streaming.selection import TopicSelection
 from commitlake.pipelines.storage.log.redactions import IDENTITY, can_expire_early, last_expired
@@ -34,9 +35,9 @@ def expect_same_log(snapshot: Snapshot, position: StreamPosition) -> None:
 
 
 def _has_other_record(snapshot: Snapshot, position: StreamPosition) -> bool:
-    """Return whether the last record that was read is missing, and no deletion explains that."""
+    """Return whether the last record that was read is missing, and no deletion on its branch explains that."""
     if not position.last_record:
-        return False
+        return _is_on_other_branch(snapshot, position)
     offset = position.last_record[0]
     if (rows := snapshot.read_few(COMMITLOG, equal_to(physical_offset=offset))) is None:
         found = record_before(snapshot, offset + 1)
@@ -44,9 +45,15 @@ def _has_other_record(snapshot: Snapshot, position: StreamPosition) -> bool:
         found = tuple(value for name in IDENTITY for value in rows[name].to_pylist())
     if found == position.last_record:
         return False
+    if _is_on_other_branch(snapshot, position):
+        return True
     if offset >= position.first_unread(snapshot) or hole_at(snapshot, offset) is not None:
         return False
     return offset >= _log_start(snapshot) or _has_shorter_queue(snapshot, position)
+
+
+def _is_on_other_branch(snapshot: Snapshot, position: StreamPosition) -> bool:
+    return position.branch != branch_of(snapshot.store, position.append_seq)
 
 
 def _has_shorter_queue(snapshot: Snapshot, position: StreamPosition) -> bool:

@@ -31,6 +31,7 @@ class StreamPosition:
             None if unknown.
         holes: The start offsets of the lost ranges ahead that preceded the stream, and so are no error.
         read_ahead: Half-open ranges above `offset` that Delta's source had read before an upgrade.
+        branch: The id of the `LogBranch` that has `append_seq`, which reveals a restored log once `last_record` is gone.
     """
 
     table_id: str
@@ -41,6 +42,7 @@ class StreamPosition:
     queues: Mapping[int, int] | None = field(default_factory=dict)
     holes: tuple[int, ...] = ()
     read_ahead: tuple[tuple[int, int], ...] = ()
+    branch: str = ""
 
     @property
     def end(self) -> int:
@@ -96,6 +98,7 @@ def from_fields(stored: Mapping[str, Any]) -> StreamPosition:
         queues=None if queues is None else {int(queue_id): offset for queue_id, offset in queues.items()},
         holes=tuple(stored["holes"]),
         read_ahead=tuple((first, end) for first, end in stored["read_ahead"]),
+        branch=stored.get("branch", ""),
     )
 
 

@@ -10,6 +10,7 @@ from commitlake.schemas import COMMITLOG
 from tests.harness import START_MS
 from tests.histories import SHORT, cut_everything
 from tests.reading.query.test_topic_stream import (
+    backed_up,
     drain,
     drain_batches,
     expire_segments,
@@ -80,6 +81,20 @@ def test_quiet_topic_continues_after_retention_has_passed_its_checkpoint(harness
         StreamingQueryException, match=r"STREAM_DATA_EXPIRED.* No loss is proven.* from_offset"
     ):
         drain(store.stream("T"), checkpoint)
+
+
+def test_checkpoint_continues_only_in_a_backup_that_has_its_messages(harness, tmp_path):
+    scenario, checkpoint = harness(), tmp_path / "checkpoint"
+    scenario.put(START_MS, {"topic": "T", "body": "a"})
+    assert drain(delta_stream(opened(scenario)), checkpoint) == ["a"]
+    restored = backed_up(scenario, "backup")
+    scenario.put(START_MS, {"topic": "T", "body": "lost"})
+    assert drain(delta_stream(opened(scenario)), checkpoint) == ["lost"]
+    restored.put(START_MS, {"topic": "T", "body": "unread"})
+
+    assert drain(opened(restored).stream("T"), stopped_at(checkpoint, 0, True)) == ["unread"]
+    with pytest.raises(StreamingQueryException, match=r"STREAM_CHECKPOINT_MISMATCH.* restore"):
+        drain(opened(restored).stream("T"), checkpoint)
 
 
 def test_checkpoint_between_two_files_continues(harness, tmp_path):

@@ -15,13 +15,16 @@ from commitlake.pipelines.engine.spark_internals.delta_file_lists import AddActi
 from commitlake.pipelines.maintenance.recovery.truncation import commit_log_deletion, plan_record_truncation
 from commitlake.pipelines.reading.query import stream as stream_module
 from commitlake.pipelines.reading.query.stream import stream_topic
+from commitlake.pipelines.reading.streaming.branches import branch_of, read_branches
 from commitlake.pipelines.reading.streaming.selection import TopicSelection
 from commitlake.pipelines.storage.log.redactions import IDENTITY
+from commitlake.pipelines.storage.store.backup_switch import BACKUP_FILE
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.row_filter import between
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, ERASURES
-from tests.harness import START_MS, raw
+from tests.harness import START_MS, StoreHarness, raw
 from tests.histories import SHORT, commit_versions, cut_everything
 
 DAY_MS = 86_400_000
@@ -55,6 +58,15 @@ def forget_last_commit(checkpoint: Path) -> None:
 
 def opened(scenario) -> Store:
     return Store(scenario.store.spark, scenario.store.uri)
+
+
+def backed_up(scenario, name: str) -> StoreHarness:
+    """Back up the store, and return a harness over the backup."""
+    directory = scenario.directory / name
+    scenario.job("backup", START_MS, "--to", directory / "store")
+    return StoreHarness(
+        scenario.commitlake, StoreTables(scenario.store.spark, str(directory / "store")), directory
+    )
 
 
 def expire_segments(scenario) -> None:
@@ -232,6 +244,80 @@ def test_restore_is_noticed_after_the_last_record_has_expired(harness, tmp_path)
     expire_segments(restored)
     with pytest.raises(StreamingQueryException, match=r"STREAM_CHECKPOINT_MISMATCH.* restore"):
         drain(opened(restored).stream("T"), checkpoint)
+
+
+@pytest.mark.slow
+def test_restore_is_noticed_after_the_queues_have_regrown_and_expired(harness, tmp_path):
+    scenario = harness(mappedFileSizeCommitLog="4096")
+    message, filler = {"topic": "T", "queue_id": 0}, {"topic": "A", "body": "x" * 3_000}
+    scenario.put(START_MS, {**message, "body": "in the backup"})
+    assert drain(opened(scenario).stream("T"), tmp_path / "before") == ["in the backup"]
+    restored = backed_up(scenario, "backup")
+    scenario.put(START_MS, {**message, "body": "lost"})
+    assert drain(opened(scenario).stream("T"), tmp_path / "after") == ["in the backup", "lost"]
+
+    restored.put(START_MS, filler, {**message, "body": "unread"}, filler)
+    expire_segments(restored)
+    for each in (restored, backed_up(restored, "second")):
+        with pytest.raises(StreamingQueryException, match=r"STREAM_CHECKPOINT_MISMATCH.* restore"):
+            drain(opened(each).stream("T"), tmp_path / "after")
+    with pytest.raises(StreamingQueryException, match="STREAM_DATA_EXPIRED"):
+        drain(opened(restored).stream("T"), tmp_path / "before")
+
+
+@pytest.mark.slow
+def test_quiet_stream_outlasts_restores_and_retention(harness, tmp_path):
+    scenario, filler = harness(mappedFileSizeCommitLog="4096"), {"topic": "A", "body": "x" * 3_000}
+    scenario.put(START_MS, {"topic": "T", "body": "read"})
+    assert drain(opened(scenario).stream("T"), tmp_path / "original") == ["read"]
+    offsets = shutil.copytree(tmp_path / "original", tmp_path / "no branch") / "offsets"
+    (offsets / ".0.crc").unlink(missing_ok=True)
+    text = (offsets / "0").read_text()
+    assert ',"branch":""' in text
+    (offsets / "0").write_text(text.replace(',"branch":""', ""))
+
+    first = backed_up(scenario, "first")
+    first.put(START_MS, filler)
+    assert drain(opened(first).stream("T"), tmp_path / "restored") == ["read"]
+    second = backed_up(first, "second")
+    second.put(START_MS, filler, {"topic": "T", "body": "new"})
+    expire_segments(second)
+    for name in ("original", "no branch", "restored"):
+        assert drain(opened(second).stream("T"), tmp_path / name) == ["new"]
+
+
+@pytest.mark.slow
+def test_every_micro_batch_records_its_branch(harness):
+    scenario = harness()
+    scenario.append({})
+    restored = backed_up(scenario, "backup")
+    (branch,) = read_branches(restored.store)
+    query = opened(restored).stream("T").writeStream.format("noop").start()
+    try:
+        query.processAllAvailable()
+        restored.append({})
+        query.processAllAvailable()
+    finally:
+        query.stop()
+    ends = (json.loads(each.json)["sources"][0]["endOffset"] for each in query.recentProgress)
+    assert {end["append_seq"] - branch.after_append_seq: end["branch"] for end in ends} == {
+        0: "",
+        1: branch.id,
+    }
+
+    limited = opened(restored).stream("T", max_files_per_trigger=1).writeStream.format("noop")
+    query = limited.trigger(availableNow=True).start()
+    query.awaitTermination()
+    ends = (json.loads(each.json)["sources"][0]["endOffset"] for each in query.recentProgress)
+    assert [end["branch"] for end in ends] == [branch.id] * 2
+
+
+@pytest.mark.parametrize("manifest", ['{"status": "complete", "made_ms": 1}', '{"status": "comp'])
+def test_backup_without_branches_shares_no_append(harness, manifest):
+    store = harness().store
+    original = branch_of(store, 0)
+    Path(store.path_of(BACKUP_FILE)).write_text(manifest)
+    assert branch_of(store, 0) == branch_of(store, 9) != original
 
 
 @pytest.mark.slow
