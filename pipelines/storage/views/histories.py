@@ -41,7 +41,7 @@ from commitlake.pipelines.storage.views.waiting import property_sql
 
 CANCELS = "TIMER_DEL_UNIQKEY"
 # Starts a new method in the generated code, as `split_method` does, so that each is small enough for the JIT compiler.
-NEW_METHOD = "LATERAL VIEW explode(array(0)) t AS new_method"
+NEW_METHOD = "LATERAL VIEW explode(array(0)) t AS method"
 
 # Delta treats IN as the range from its lowest to its highest value, which would include most topics.
 _IS_HELD = "(" + " OR ".join(f"topic = '{topic}'" for topic in HOLDING_TOPICS) + ")"
@@ -122,17 +122,17 @@ def _retried_topic(group: str) -> str:
     """Like `retry_origin_sql`, but with a struct, whose lookups need far less generated code than a map's."""
     names = ("RETRY_TOPIC", "DLQ_ORIGIN_TOPIC", "INSTANCE_ID")
     properties = _struct({name: property_sql(name, is_usual=True) for name in names})
-    return bound_to_sql("properties", properties, f"coalesce({original_topic_sql(group)}, topic)")
+    return bound_to_sql("properties", properties, f"nvl({original_topic_sql(group)}, topic)")
 
 
 def _floor(name: ImportWatermark | str) -> str:
     key = f"'{name}'" if isinstance(name, ImportWatermark) else name
-    return f"coalesce(try_element_at(floors, {key}), 0)"
+    return f"nvl(try_element_at(floors, {key}), 0)"
 
 
 _IS_FINISHED = f"""{IS_IMPORTED_SQL} AND CASE topic
         WHEN '{TIMER_TOPIC}' THEN queue_offset < {_floor(ImportWatermark.TIMER_OFFSET)}
-            AND coalesce(try_cast({property_sql("TIMER_OUT_MS")} AS BIGINT) < {_floor(ImportWatermark.TIMER_SLOT_MS)}, true)
+            AND nvl(try_cast({property_sql("TIMER_OUT_MS")} AS BIGINT) < {_floor(ImportWatermark.TIMER_SLOT_MS)}, true)
         WHEN '{SCHEDULE_TOPIC}' THEN queue_offset < {_floor(SCHEDULE_WATERMARK_SQL)}
         WHEN '{HALF_TOPIC}' THEN queue_offset < {_floor(ImportWatermark.HALF)}
         ELSE physical_offset < {_floor(f"concat('{DELETED_PREFIX}', topic)")} END"""
@@ -237,7 +237,7 @@ FROM (SELECT {_FIRST_COLUMNS} FROM original UNION ALL SELECT {_FIRST_COLUMNS} FR
 
 # Every `root` in `linked` is below this offset.
 _LINKED_END = """(
-    SELECT coalesce(max(bound), 0) FROM (
+    SELECT nvl(max(bound), 0) FROM (
         SELECT min(segment) AS bound FROM log
         UNION ALL SELECT max(physical_offset) + 1 FROM log WHERE is_from_broker
     ))"""

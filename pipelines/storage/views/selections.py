@@ -14,4 +14,4 @@ def selection_sql(prefix: str = "") -> str:
 def rejects_sql(selection: str) -> str:
     """Return true if a filter is known to leave the message out, and otherwise false or NULL."""
     return f"""({selection}.type = 'SQL92' AND array_contains(latest.rejected_by, {selection}.text)
-        OR NOT coalesce(array_contains({selection}.tags, tags), {selection}.tags IS NULL))"""
+        OR NOT nvl(array_contains({selection}.tags, tags), {selection}.tags IS NULL))"""

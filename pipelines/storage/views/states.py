@@ -203,7 +203,7 @@ def message_states_sql(
     return shortened_sql(f"""
 WITH {histories_sql(rejected_by)},
 message AS (
-    SELECT * EXCEPT (topic, new_method), topic AS home, {_PENDING} AS pending, {DELAY_LEVELS_SQL} AS level_setting,
+    SELECT * EXCEPT (topic, method), topic AS home, {_PENDING} AS pending, {DELAY_LEVELS_SQL} AS level_setting,
            IF(exists(events, it -> it.kind = 'queued' OR it.owner IS NOT NULL), NULL,
               {_newest("it.kind = 'held'", "origin topic target due_ms has_content is_imported properties")}) AS held,
            array_contains(events.is_erased, true) AS is_erased,
@@ -223,7 +223,7 @@ failed AS (
         it -> IF(it.owner IS NULL, nvl(it.readers, array()), array(it.owner)))))) t AS `group`
 ),
 in_group AS (
-    SELECT * EXCEPT (events, new_method), {_newest(_IS_READABLE, _LATEST_FIELDS)} AS latest,
+    SELECT * EXCEPT (events, method), {_newest(_IS_READABLE, _LATEST_FIELDS)} AS latest,
            array_contains(events.owner, `group`) <=> true AS has_failed,
            arrays_overlap(marks.name, array('{CANCEL}', concat('{CANCEL}:', `group`))) <=> true AS is_cancelled,
            {_IS_PENDING} AS is_pending, size(pending) = 0 AS is_settled,
@@ -233,7 +233,7 @@ in_group AS (
     FROM failed {NEW_METHOD}
 ),
 with_timers AS (
-    SELECT /*+ MERGE(cancel) */ in_group.* EXCEPT (new_method), cancellations
+    SELECT /*+ MERGE(cancel) */ in_group.* EXCEPT (method), cancellations
     FROM (SELECT * FROM in_group {NEW_METHOD}) AS in_group
     LEFT JOIN (
         SELECT slot, substring(name, instr(name, '+') + 1) AS cancelled_key, collect_list(named_struct(
