@@ -26,7 +26,7 @@ from commitlake.pipelines.storage.log.cancelled import SETTLE_FLAG
 from commitlake.pipelines.storage.log.claims import SETTLE
 from commitlake.pipelines.storage.log.one_row import last_row
 from commitlake.pipelines.storage.log.whole_import import can_import
-from commitlake.pipelines.storage.metadata.groups import QueueOfGroup
+from commitlake.pipelines.storage.metadata.groups import QueueOfGroup, groups_or_defaults
 from commitlake.pipelines.storage.metadata.topics import (
     TopicConfig,
     Topics,
@@ -125,11 +125,13 @@ def plan_broker_state(snapshot: Snapshot, broker: BrokerStore) -> Plan:
         topics = {one.topic: one for one in first_topics(snapshot.store.settings)}
     ends = {ImportWatermark.DISPATCH: broker.log.queues_end, ImportWatermark.LOG_END: broker.log.end.offset}
     floors = [{"follower": str(name), "position": at} for name, at in (broker.floors | ends).items()]
+    earlier = groups_or_defaults(snapshot, config.groups or ())
+    groups = [asdict(one.with_generations_of(earlier[name])) for name, one in (config.groups or {}).items()]
     writes = (
         *_merged(
             snapshot, TOPICS, [asdict(one) for one in _with_queue_changes(snapshot, topics or {}, broker.log)]
         ),
-        *_merged(snapshot, SUBSCRIPTION_GROUPS, [asdict(one) for one in (config.groups or {}).values()]),
+        *_merged(snapshot, SUBSCRIPTION_GROUPS, groups),
         *_merged(
             snapshot,
             SUBSCRIPTIONS,

@@ -14,6 +14,12 @@ from commitlake.pipelines.brokers.broker_files.broker_log import BrokerLog
 from commitlake.pipelines.brokers.broker_files.directory import BrokerDirectory
 from commitlake.pipelines.brokers.broker_files.import_log import BrokerStore, import_next, plan_broker_state
 from commitlake.pipelines.engine.spark_internals.delta_log import forget_logs
+from commitlake.pipelines.storage.metadata.groups import (
+    SubscriptionGroupConfig,
+    plan_create_group,
+    plan_first_generation,
+    read_groups,
+)
 from commitlake.pipelines.storage.provisioning.create import recreate_tables
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets, bounds_write, read_log_offsets
@@ -108,6 +114,17 @@ def test_import_resumes_between_appends(store: StoreTables, broker: Path):
         5,
         5,
     )
+
+
+@pytest.mark.slow
+def test_import_keeps_the_generation_after_an_unsubscription(store: StoreTables, broker: Path) -> None:
+    commit(store, lambda at: plan_create_group(at, SubscriptionGroupConfig("g")))
+    commit(store, lambda at: plan_first_generation(at, "g", "orders", 0))
+    log = BrokerLog.read(store.spark, BrokerDirectory(str(broker)), {})
+    config = replace(BrokerConfig.read(log.directory), groups={"g": SubscriptionGroupConfig("g", 2)})
+    commit(store, lambda at: plan_broker_state(at, BrokerStore(log, config)))
+    group = read_groups(store.snapshot())["g"]
+    assert (group.retry_queue_nums, group.first_generation("orders")) == (2, 1)
 
 
 @pytest.mark.slow
