@@ -69,7 +69,8 @@ def test_erasure_names_a_group_that_has_read_above_its_offset(fair):
     assert sum("key_positions" in place for place in places) == 1
 
 
-def test_validation_finds_a_front_beyond_the_queue(fair):
+def test_validation_finds_a_front_beyond_the_queue(fair, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "240")  # a narrower table wraps the findings
     leave_behind(fair.store, "h", ("T", 0), positions_of(9, listed=[1]))
     printed = fair.commitlake(
         "validate", "--store", fair.store.uri, "--suite", "offsets", "--suite", "settings"
