@@ -52,7 +52,7 @@ _CANCELS_NO_TIMER = f"(topic <> '{TIMER_TOPIC}' OR {property_sql(CANCELS)} IS NU
 # The columns that come from the properties of a message's first record. Spark parses only those that a query needs.
 _LABELS = {
     "unique_key": property_sql("UNIQ_KEY"),
-    "keys": f"coalesce(array_remove(split({property_sql('KEYS')}, ' '), ''), array())",
+    "keys": f"nvl(array_remove(split({property_sql('KEYS')}, ' '), ''), array())",
     "tags": property_sql("TAGS"),
     "property_map": properties_sql("properties"),
 }
@@ -62,7 +62,7 @@ _LABEL_NAMES = ", ".join(_LABELS)
 _EVENT = {
     **{name: name for name in ("physical_offset", "topic", "queue_id", "queue_offset", "store_timestamp")},
     **{name: name for name in ("reconsume_times", "due_ms", "source_offset", "purpose", "claim")},
-    "origin": "coalesce(origin_offset, physical_offset)",
+    "origin": "nvl(origin_offset, physical_offset)",
     "kind": f"""CASE WHEN is_held THEN 'held' WHEN topic = '{OP_TOPIC}' THEN 'marker'
         WHEN startswith(topic, '{DEAD_LETTER_PREFIX}') THEN 'dead' ELSE 'queued' END""",
     "properties": f"IF({_NEEDS_PROPERTIES}, properties, NULL)",
@@ -115,7 +115,7 @@ def _struct(fields: dict[str, str]) -> str:
 
 def _target(event: str) -> str:
     """Return the topic that an event's record is in, or is waiting to enter."""
-    return f"coalesce(IF({event}.kind = 'held', {property_sql('REAL_TOPIC', event)}, NULL), {event}.topic)"
+    return f"nvl(IF({event}.kind = 'held', {property_sql('REAL_TOPIC', event)}, NULL), {event}.topic)"
 
 
 def _retried_topic(group: str) -> str:

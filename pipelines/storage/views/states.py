@@ -169,6 +169,8 @@ _REDRIVE = "{0}.purpose <=> 'redrive' AND nvl({0}.owner, `group`) = `group`"
 _IS_REDRIVEN = f"""exists(events, other -> {_REDRIVE.format("other")} AND (other.source_offset = it.physical_offset
     OR other.physical_offset > it.physical_offset AND (other.owner IS NOT NULL OR other.topic = home)))"""
 _IS_DEAD = "it.kind = 'dead' AND it.owner = `group`"
+# A listener's error can outlast the group's last record, and then gives a group that has left the topic no row.
+_NAMES_GROUP = "it.owner IS NOT NULL AND it.kind <> 'failed'"
 _IS_READABLE = """it.kind = 'queued' AND NOT it.is_finished
     AND IF(it.owner IS NULL, array_contains(it.readers, `group`), it.owner = `group`)"""
 _LATEST_FIELDS = """origin topic queue_id queue_offset owner purpose reconsume_times has_content
@@ -220,7 +222,7 @@ failed AS (
                struct(it.store_timestamp, it.physical_offset, it.error), NULL))).error AS error
     FROM message
     LATERAL VIEW OUTER explode(array_distinct(flatten(transform(events,
-        it -> IF(it.owner IS NULL, nvl(it.readers, array()), array(it.owner)))))) t AS `group`
+        it -> IF({_NAMES_GROUP}, array(it.owner), nvl(it.readers, array())))))) t AS `group`
 ),
 in_group AS (
     SELECT * EXCEPT (events, method), {_newest(_IS_READABLE, _LATEST_FIELDS)} AS latest,

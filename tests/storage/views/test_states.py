@@ -211,6 +211,8 @@ CASES = {
     "dead letter of an expired message": case([EXPIRED, DEAD], "dead_lettered", 2),
     "rolled by retention": case([TIMED | DELETED, TIMED | DELETED], "scheduled", 0, DUE_MS),
     "original deleted": case([RETRY | DELETED, DEAD | DELETED], "dead_lettered", 2),
+    "only an error is left of the group": case([REDRIVEN | DELETED], "stored", read=None, group=None,
+                                               failures=failure("dead_letter", -99, origin_offset=-99)),
     "cancelled unread": case([{}, FOR_GROUP], "cancelled", read=0),
     "cancelled in another group": case([{}, FOR_OTHER], "waiting", read=0),
     "cancelled without a group": case([{}, FOR_ALL], "cancelled", read=None, group=None),
