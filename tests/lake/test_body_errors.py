@@ -115,7 +115,8 @@ def test_count_reads_only_the_changed_files(harness, monkeypatch):
     assert orders.materialize("--rebuild")["total_body_errors"] == 2
 
 
-def test_count_follows_appends_schemas_and_erasures(harness):
+def test_count_follows_appends_schemas_and_erasures(harness, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "240")  # a narrower table wraps its headers
     orders = Scenario(harness(), "id INT, n INT")
     (selected,) = targets(orders, "selected")
     orders.put({"id": 1, "n": "x"}, {"id": 2, "n": 2**40})
