@@ -232,7 +232,7 @@ def test_interrupted_incremental_export_resumes(
         commitlake("put_messages", *at, "--input", write_jsonl(tmp_path / f"{name}.jsonl", rows))
         with monkeypatch.context() as killed:
             if name == "second":
-                killed.setattr(f"{EXPORT_MODULE}.read_settled", lambda *_: 1 // 0)
+                killed.setattr(f"{EXPORT_MODULE}.config_files", lambda *_: 1 // 0)
             run = commitlake("export_store", *at, *to)
             assert run.exit_status == (1 if name == "second" else 0), run.stderr
     assert (tmp_path / "export" / "abort").exists()
